@@ -88,15 +88,15 @@ mutants:
 
 # Stateright over the shipping Raft type, and its mutants.
 model:
-	RUSTFLAGS="--cfg mutants --cfg verify" cargo test --target-dir target/model -p detcd-tests --test raft_model
+	RUSTFLAGS="--cfg mutants --cfg verify" cargo test --target-dir target/model -p detcd-core --test raft_model
 
 # Models too large for CI: minutes of two cores each.
 model-larger:
-	RUSTFLAGS="--cfg mutants --cfg verify" cargo test --target-dir target/model -p detcd-tests --test raft_model -- --ignored --nocapture --test-threads 1
+	RUSTFLAGS="--cfg mutants --cfg verify" cargo test --target-dir target/model -p detcd-core --test raft_model -- --ignored --nocapture --test-threads 1
 
 # One of the models in a browser, at ADDRESS: docs/model.md.
 explore:
-	MODEL=$(MODEL) ADDRESS=$(ADDRESS) cargo run -p detcd-tests --example explore
+	MODEL=$(MODEL) ADDRESS=$(ADDRESS) cargo run -p detcd-core --example explore
 
 # cargo-fuzz on target T for TIME seconds (needs a nightly toolchain and cargo-fuzz): docs/fuzzing.md.
 fuzz:

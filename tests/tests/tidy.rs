@@ -163,7 +163,7 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
     ("SystemTime", &["core", "io"], &["io/src/clock.rs"]),
     ("thread_rng", &["core", "io", "server", "sim"], &[]),
     ("rand::random", &["core", "io", "server", "sim"], &[]),
-    ("println!", &["core", "io", "server"], &[]),
+    ("println!", &["core", "io", "server"], &["core/examples/explore.rs"]),
     ("todo!(", &["core", "io", "server", "sim", "bench", "tests"], &["tests/tests/tidy.rs"]),
     ("unimplemented!(", &["core", "io", "server", "sim", "bench", "tests"], &["tests/tests/tidy.rs"]),
     ("FIXME", &["core", "io", "server", "sim", "bench", "tests"], &["tests/tests/tidy.rs"]),
