@@ -12,7 +12,6 @@ pub mod auto_compact;
 pub mod delete;
 pub mod hash;
 pub mod index;
-pub mod key_range;
 pub mod pending_writes;
 pub mod put;
 pub mod range;
@@ -21,8 +20,8 @@ pub mod txn;
 pub mod validate;
 pub mod view;
 
+pub use crate::types::key_range::{self, KeyRange, KeyRangeEnd};
 pub use index::KeyIndex;
-pub use key_range::{KeyRange, KeyRangeEnd};
 pub use range::{Progress, RangeRead, RangeReply};
 pub use stream::{StreamChunk, StreamEnd, StreamRead};
 pub use view::{CountChunk, KeyAt, KeyChunk, KeyMetadata, KeyValue, ReadPoint, Scan, View};
