@@ -64,7 +64,7 @@ pub fn run_into(options: &Options, mutant: Option<Mutant>, trace: &Trace, record
     let (on_trace, recorder) = (trace.clone(), recorder.clone());
     let mut verdict = on_thread(seed, move || async move {
         let violation = if options.kind.is_of_several() {
-            cluster::run::play(&options, mutant, &on_trace, &recorder).await
+            cluster::members::play(&options, mutant, &on_trace, &recorder).await
         } else {
             play(&options, mutant, &on_trace, &recorder).await
         };

@@ -3,15 +3,15 @@
 //! A member here is the [`World`](crate::world::World) of an engine run with a [`node_config`]: a place in the cluster and a line to the others. Everything below the line is the
 //! production code, and so are the bytes on it. What the members do is judged while they do it, by [`check::consensus`](crate::check::consensus), and at the end.
 //!
-//! Reading order: [`options`], [`net`] (messages), [`forward`] (what members ask of each other beside Raft), [`node_config`], [`partitions`] (cuts), `mover` (leaders that go on request), `operator` (members that come and go), [`run`], [`sweep`], [`removal`].
+//! Reading order: [`options`], [`net`] (messages), [`forward`] (what members ask of each other beside Raft), [`node_config`], [`partitions`] (cuts), `mover` (leaders that go on request), `operator` (members that come and go), [`members`], [`sweep`], [`departure`].
 
+pub mod departure;
 pub mod forward;
 pub(crate) mod leader_mover;
+pub mod members;
 pub mod net;
 pub mod node_config;
 pub(crate) mod operator;
 pub mod options;
 pub mod partitions;
-pub mod removal;
-pub mod run;
 pub mod sweep;

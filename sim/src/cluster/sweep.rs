@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use madsim::runtime::Handle;
 
+use super::members::Cluster;
 use super::operator::{Deed, Operator};
 use super::options::{ClusterOptions, Operations};
 use super::partitions::ways;
-use super::run::Cluster;
 use crate::check::Violation;
 use crate::check::quiet_period::QuietPeriod;
 use crate::clients::Client;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use detcd_sim::cluster::removal::play;
+use detcd_sim::cluster::departure::play;
 use detcd_sim::record::Lines;
 
 /// Half of the shortest election timeout.

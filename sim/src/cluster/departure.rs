@@ -11,8 +11,8 @@ use detcd_io::entropy::Entropy;
 use detcd_proto::etcdserverpb as pb;
 use madsim::runtime::Handle;
 
+use super::members::Cluster;
 use super::options::ClusterOptions;
-use super::run::Cluster;
 use super::sweep::accompany;
 use crate::check::quiet_period::QuietPeriod;
 use crate::check::{Promise, Violation};
