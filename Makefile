@@ -14,34 +14,45 @@ KILLS ?= 1000
 MODEL ?= elections
 ADDRESS ?= 127.0.0.1:3000
 DIRECTORY ?= /tmp/detcd-cluster
+# What `build` makes.
+PROGRAMS ?= detcd-server detcd-ctl
+# The name of earlier releases.
+OVERRIDES ?= $(LESS)
 # Where cargo puts releases.
 RELEASE = $(abspath $(or $(CARGO_TARGET_DIR),target))/release
 # What `make bench` writes.
-REPORT = $(or $(OUT),target/bench.md)
+BENCH_REPORT = $(or $(OUT),target/bench.md)
 
 # Each run is a thread that allocates much and then ends: its pages are kept for the next one. They may be huge: 4 % faster, and some MB more.
 SIM_ALLOCATOR = MIMALLOC_PURGE_DELAY=-1
-SIM = $(SIM_ALLOCATOR) RUSTFLAGS="--cfg madsim" cargo run --profile campaign --target-dir target/sim -p detcd-sim --bin detcd-sim --
+# `sim` builds in half the time, for runs that take half as long again.
+SIM_PROFILE ?= campaign
+# Runs at a time: one for each processor, unless each is to be printed.
+JOBS ?= $(if $(filter-out 0,$(TRACE)),1,$(shell getconf _NPROCESSORS_ONLN))
+SIM = $(SIM_ALLOCATOR) RUSTFLAGS="--cfg madsim" cargo run --profile $(SIM_PROFILE) --target-dir target/sim -p detcd-sim --bin detcd-sim --
 SIM_GUIDED = program="$$(./sim/guided.sh)" && $(SIM_ALLOCATOR) "$$program"
 SIM_MUTANTS = $(SIM_ALLOCATOR) RUSTFLAGS="--cfg madsim --cfg mutants --cfg verify" cargo run --profile campaign --target-dir target/sim-mutants -p detcd-sim --bin detcd-sim --
 
 # Known bugs that clients can see, of one member and between members; the histories of those runs of them that break a promise.
 KV_BUGS = ReadBeforeReplay ReportBeforeSync RowsBeforeIndex OwnMatchAtAppend SerializableBehind
 KV_BUGS_BETWEEN = ReadWithoutQuorum
-KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2 --less trouble=50 --history target/sim/mutants/$(2) --only-broken | grep -E '^[0-9]+ passed' || true
+KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2 --overrides trouble=50 --history target/sim/mutants/$(2) --only-broken | grep -E '^[0-9]+ passed' || true
 
-.PHONY: build run cluster check test sim report-check sim-test sim-coverage crash-images mutants model model-larger kills explore fuzz fuzz-coverage corpus conformance same-answers conformance-test second-opinion second-opinion-mutants bench bench-smoke start-times fix
+.PHONY: build run cluster check test sim report-check sim-test sim-coverage crash-images mutants model model-larger kills explore fuzz fuzz-coverage corpus conformance same-answers conformance-test clients second-opinion second-opinion-mutants bench bench-smoke start-times fix
 
 build:
-	cargo build --release -p detcd-server -p detcd-ctl
+	cargo build --release $(addprefix -p ,$(sort $(PROGRAMS)))
+
+# In one call: built apart, they would have their libraries built apart, too.
+bench bench-smoke start-times: PROGRAMS += detcd-bench
 
 # A member on its embedded store; ARGS are detcd's own flags.
 run: build
 	$(RELEASE)/detcd $(ARGS)
 
-# Three members on this machine, in DIRECTORY; Ctrl-C ends them.
+# Three members on this machine, in DIRECTORY, the first one on PORT; Ctrl-C ends them.
 cluster: build
-	./tests/cluster.sh $(RELEASE)/detcd $(DIRECTORY)
+	./tests/cluster.sh $(RELEASE)/detcd $(DIRECTORY) $(PORT)
 
 # All that needs only Rust and a C compiler.
 test:
@@ -51,14 +62,14 @@ check:
 	cargo fmt --all --check
 	cargo clippy --workspace --exclude detcd-sim --all-targets -- -D warnings
 	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --exclude detcd-sim --no-deps --quiet
-	cargo test -p detcd-tests --test tidy
+	cargo test --workspace --exclude detcd-sim --test tidy
 
-# The simulator: N runs of a KIND (engine, server, cluster or services) from SEED on. One seed repeats a run. LESS takes something away from what the seed draws,
-# REPORT=1 draws every run (target/sim/<kind>-<seed>.html), TRACE=1 prints it, HISTORY=directory keeps what clients saw, MUTANT puts a known bug into it,
+# The simulator: N runs of a KIND (engine, server, cluster, services or users) from SEED on. One seed repeats a run. OVERRIDES (or LESS) takes something away from what the seed draws,
+# JOBS is how many runs go on at a time, REPORT=1 draws every run (target/sim/<kind>-<seed>.html), TRACE=1 prints it, HISTORY=directory keeps what clients saw, MUTANT puts a known bug into it,
 # TWICE=1 plays it twice and compares (of many runs, one in twenty). GUIDED=1 is for hunts of hours: ten minutes of building, once, for faster runs (sim/guided.sh; needs llvm-tools).
 sim:
 	$(if $(and $(MUTANT),$(GUIDED)),$(error GUIDED=1 is for the product as it is, not for a MUTANT))
-	$(if $(MUTANT),$(SIM_MUTANTS) --mutant $(MUTANT),$(if $(GUIDED),$(SIM_GUIDED),$(SIM))) --kind $(KIND) --seed $(SEED) --count $(N) --commit "$(COMMIT)" $(if $(LESS),--less $(LESS)) $(if $(filter-out 0,$(REPORT)),--report) $(if $(filter-out 0,$(TRACE)),--trace) $(if $(filter-out 0,$(TWICE)),--check-determinism) $(if $(HISTORY),--history $(HISTORY))
+	$(if $(MUTANT),$(SIM_MUTANTS) --mutant $(MUTANT),$(if $(GUIDED),$(SIM_GUIDED),$(SIM))) --kind $(KIND) --seed $(SEED) --count $(N) --jobs $(JOBS) --commit "$(COMMIT)" $(if $(OVERRIDES),--overrides $(OVERRIDES)) $(if $(filter-out 0,$(REPORT)),--report) $(if $(filter-out 0,$(TRACE)),--trace) $(if $(filter-out 0,$(TWICE)),--check-determinism) $(if $(HISTORY),--history $(HISTORY))
 
 # The diagram of a run in a headless browser: it must be drawn, all its buttons pressed, without an error (needs Chromium).
 report-check:
@@ -82,7 +93,7 @@ kills:
 crash-images:
 	CRASH_IMAGES=$(CUTS) cargo test -p detcd-io --test crash_images -- --nocapture
 
-# Known bugs, each of which runs of a KIND (engine or cluster) must find: docs/scoreboard.md.
+# Known bugs, each of which runs of a KIND (engine, cluster or users) must find: docs/scoreboard.md.
 mutants:
 	$(SIM_MUTANTS) --kind $(KIND) --commit "$(COMMIT)" --scoreboard docs/scoreboard.md
 
@@ -127,6 +138,11 @@ conformance:
 same-answers: build conformance-test
 	cd tests/conformance && go run ./cmd/conformance -detcd $(RELEASE)/detcd -seed $(SEED) -ops $(OPS) -seeds $(SEEDS)
 
+# Clients of other languages against detcd with TLS and users: tests/clients/README.md. CLIENTS chooses.
+clients: build
+	cd tests/conformance && go build -o bin/etcdctl go.etcd.io/etcd/etcdctl/v3
+	./tests/clients/run.sh $(RELEASE)/detcd tests/conformance/bin/etcdctl target/clients $(CLIENTS)
+
 # The comparisons' own tests, without a server.
 conformance-test:
 	cd tests/conformance && go vet ./... && go test ./...
@@ -140,18 +156,15 @@ corpus:
 # detcd, the real etcd and the floor, interleaved (ETCD is the path of an etcd binary). ROWS chooses (`make bench ROWS=fanout,lease`),
 # DATASET is the size of the stores that are filled beforehand. The report goes to OUT; without it to target/bench.md, and its figures into docs/performance.md.
 bench: build
-	cargo build --release -p detcd-bench
-	mkdir -p $(dir $(REPORT))
-	$(RELEASE)/detcd-bench --detcd $(RELEASE)/detcd --floor $(RELEASE)/detcd-floor $(if $(ETCD),--etcd $(ETCD)) --rounds $(ROUNDS) $(if $(ROWS),--rows '$(ROWS)') $(if $(DATASET),--dataset $(DATASET)) --out $(REPORT)
-	$(if $(OUT),,./bench/figures.sh $(REPORT) docs/performance.md "$(COMMIT)")
+	mkdir -p $(dir $(BENCH_REPORT))
+	$(RELEASE)/detcd-bench --detcd $(RELEASE)/detcd --floor $(RELEASE)/detcd-floor $(if $(ETCD),--etcd $(ETCD)) --rounds $(ROUNDS) $(if $(ROWS),--rows '$(ROWS)') $(if $(DATASET),--dataset $(DATASET)) --out $(BENCH_REPORT)
+	$(if $(OUT),,./bench/figures.sh $(BENCH_REPORT) docs/performance.md "$(COMMIT)")
 
 # How long N starts of three members take until all serve, for detcd and for etcd (ETCD is its path) by turns; BUSY threads keep the machine busy meanwhile.
 start-times: build
-	cargo build --release -p detcd-bench
 	$(RELEASE)/detcd-starts --detcd $(RELEASE)/detcd $(if $(ETCD),--etcd $(ETCD)) --rounds $(N) $(if $(BUSY),--busy $(BUSY))
 
 bench-smoke: build
-	cargo build --release -p detcd-bench
 	$(RELEASE)/detcd-bench --detcd $(RELEASE)/detcd --floor $(RELEASE)/detcd-floor $(if $(ETCD),--etcd $(ETCD)) --smoke
 
 fix:

@@ -10,24 +10,25 @@ cd "$(dirname "$0")"
 attacked() {
   case $1 in
     apply)
-      echo core/src/apply core/src/mvcc/{delete,draft,index,put,range,span,txn,validate,view}.rs core/src/mvcc/index \
+      echo core/src/apply core/src/mvcc/{delete,pending_writes,index,put,range,txn,validate,view}.rs core/src/mvcc/index core/src/types/key_range.rs \
         core/src/{lease/table,alarm,quota}.rs io/src/codec/{entry,request}.rs
       ;;
     bbolt) echo io/src/bbolt ;;
     boot)
-      echo io/src/boot/{execute,forced,found,identity,import,inspect,plan,url}.rs io/src/boot/import \
+      echo io/src/boot/{execute,force_new_cluster,data_dir,identity,import,inspect,plan,url}.rs io/src/boot/import \
         io/src/wal/{decoder,entry,record,recover,repair}.rs io/src/bbolt/{page,read}.rs io/src/store/load.rs
       ;;
     config) echo server/src/config ;;
-    peer) echo io/src/peer/{codec,msgappv2,plain,shape,stream}.rs io/src/codec/wire.rs ;;
+    json) echo server/src/json ;;
+    peer) echo io/src/peer/{codec,msgappv2,fast_decode,size_check,stream}.rs io/src/codec/wire.rs ;;
     snap) echo io/src/snap.rs ;;
-    snapshot) echo io/src/peer/{arrival,spool}.rs io/src/bbolt/{page,read}.rs io/src/boot/import/source.rs io/src/workers/install_snapshot.rs ;;
+    snapshot) echo io/src/peer/{snapshot_head,snapshot_receiver}.rs io/src/bbolt/{page,read}.rs io/src/boot/import/source.rs io/src/workers/install_snapshot.rs ;;
     wal) echo io/src/wal/{decoder,entry,record,recover,repair}.rs io/src/codec/wire.rs ;;
     *) echo "no target $1" >&2 && return 2 ;;
   esac
 }
 
-[ $# -gt 0 ] || set -- apply bbolt boot config peer snap snapshot wal
+[ $# -gt 0 ] || set -- apply bbolt boot config json peer snap snapshot wal
 host=$(rustc -vV | sed -n 's/^host: //p')
 tools=$(rustc +nightly --print sysroot)/lib/rustlib/$host/bin
 # Fuzzers' own functions and tests are not what is attacked.

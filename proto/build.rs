@@ -2,10 +2,15 @@
 //!
 //! The generator emits two sets of service code, one over tonic and one over its simulated twin; `tonic::include_proto!` of the
 //! `tonic` in force picks the right one. Bytes fields become `Bytes`, so keys and values are slices of the request's buffer.
+//! Whoever translates messages to JSON gets a table of their fields, from the same descriptors.
 
+use std::collections::BTreeMap;
 use std::error::Error;
+use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
+
+use protox::prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
 
 const FILES: [&str; 21] = [
     "authpb/auth.proto",
@@ -37,7 +42,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=build.rs");
     let mut compiler = protox::Compiler::new([root])?;
     compiler.include_imports(true).include_source_info(true).open_files(FILES)?;
-    let out = PathBuf::from(env::var("OUT_DIR")?).join("detcd.bin");
+    let directory = PathBuf::from(env::var("OUT_DIR")?);
+    fs::write(directory.join("schema.rs"), schema(&compiler.descriptor_pool())?)?;
+    let out = directory.join("detcd.bin");
     // The compiler's own encoder keeps our version annotations, which prost's types would drop.
     fs::write(&out, compiler.encode_file_descriptor_set())?;
     madsim_tonic_build::configure()
@@ -47,4 +54,71 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(["."])
         .compile_protos(&FILES.map(|file| root.join(file)), &[root.to_path_buf()])?;
     Ok(())
+}
+
+/// The methods that clients call, and every message that these take or give, as `proto/src/schema.rs` has them.
+fn schema(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {
+    let (mut methods, mut messages, mut waiting) = (String::new(), BTreeMap::new(), Vec::new());
+    // What the gRPC project defines has no JSON in etcd.
+    for service in pool.services().filter(|service| !service.package_name().starts_with("grpc.")) {
+        for method in service.methods() {
+            let (input, output) = (method.input(), method.output());
+            writeln!(
+                methods,
+                "    Method {{ path: \"/{}/{}\", input: &{}, output: &{}, takes_stream: {}, gives_stream: {} }},",
+                service.full_name(),
+                method.name(),
+                constant(&input),
+                constant(&output),
+                method.is_client_streaming(),
+                method.is_server_streaming(),
+            )?;
+            waiting.extend([input, output]);
+        }
+    }
+    while let Some(message) = waiting.pop() {
+        if messages.contains_key(message.full_name()) {
+            continue;
+        }
+        let mut fields = String::new();
+        for field in message.fields() {
+            writeln!(fields, "    {},", row(&field)?)?;
+            waiting.extend(field.kind().as_message().cloned());
+        }
+        let (constant, name) = (constant(&message), message.full_name());
+        let text = format!("static {constant}: Message = Message {{ name: {name:?}, fields: &[\n{fields}] }};\n");
+        messages.insert(name.to_owned(), text);
+    }
+    let messages: String = messages.into_values().collect();
+    Ok(format!(
+        "/// Every method that clients call, health checks apart.\npub static METHODS: &[Method] = &[\n{methods}];\n{messages}"
+    ))
+}
+
+/// `etcdserverpb.PutRequest` as a constant.
+fn constant(message: &MessageDescriptor) -> String {
+    message.full_name().replace('.', "_").to_uppercase()
+}
+
+fn row(field: &FieldDescriptor) -> Result<String, Box<dyn Error>> {
+    let kind = match field.kind() {
+        Kind::Bool => "Bool".to_owned(),
+        Kind::Int32 => "Int32".to_owned(),
+        Kind::Int64 => "Int64".to_owned(),
+        Kind::Uint32 => "Uint32".to_owned(),
+        Kind::Uint64 => "Uint64".to_owned(),
+        Kind::String => "Text".to_owned(),
+        Kind::Bytes => "Bytes".to_owned(),
+        Kind::Message(message) if !message.is_map_entry() => format!("Message(&{})", constant(&message)),
+        Kind::Enum(names) => {
+            let names: Vec<_> = names.values().map(|value| (value.name().to_owned(), value.number())).collect();
+            format!("Enum(&{names:?})")
+        }
+        other => return Err(format!("{}: schema.rs has no kind for {other:?}", field.full_name()).into()),
+    };
+    let (name, json_name, number) = (field.name(), field.json_name(), field.number());
+    let (is_repeated, oneof) = (field.is_list(), field.containing_oneof().map(|oneof| oneof.full_name().to_owned()));
+    Ok(format!(
+        "Field {{ name: {name:?}, json_name: {json_name:?}, number: {number}, kind: Kind::{kind}, is_repeated: {is_repeated}, oneof: {oneof:?} }}"
+    ))
 }

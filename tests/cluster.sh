@@ -15,7 +15,8 @@ mkdir -p "$directory"
 status_of() {
     while :; do
         before=$signals status=0
-        wait "$1" || status=$?
+        # Some shells say on their error output that a signal ended it, which is nothing to tell.
+        wait "$1" 2>/dev/null || status=$?
         [ "$signals" -ne "$before" ] || return 0
     done
 }

@@ -34,6 +34,11 @@ impl Alarms {
         self.raised.iter().map(|(kind, member)| Alarm { member: *member, kind: AlarmKind::from_number(*kind) })
     }
 
+    /// Those of a kind, or all if none is named: the answer to a question for alarms.
+    pub fn of_kind(&self, kind: AlarmKind) -> impl Iterator<Item = Alarm> + '_ {
+        self.iter().filter(move |alarm| kind == AlarmKind::None || alarm.kind == kind)
+    }
+
     /// Takes in what apply decided.
     pub fn on_write(&mut self, write: &Write) {
         match write {

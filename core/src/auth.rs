@@ -9,8 +9,11 @@ use alloc::string::String;
 use crate::types::Write;
 pub use crate::types::auth::{AuthWrite, Role, User};
 
+mod inverted;
+mod order;
 mod ranges;
 
+pub(crate) use order::insert as insert_permission;
 pub use ranges::is_valid_range;
 
 /// The user, and the role, that may do everything.
@@ -95,6 +98,7 @@ impl AuthStore {
             AuthWrite::UserRemoved(name) => drop(self.users.remove(name)),
             AuthWrite::Role(role) => drop(self.roles.insert(role.name.clone(), role.clone())),
             AuthWrite::RoleRemoved(name) => drop(self.roles.remove(name)),
+            AuthWrite::TokenGiven { .. } | AuthWrite::TokensVoid(_) => {}
         }
     }
 }

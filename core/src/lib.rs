@@ -9,7 +9,7 @@
 
 extern crate alloc;
 
-#[cfg(test)]
+#[cfg(any(mutants, test))]
 extern crate std;
 
 pub mod alarm;
@@ -17,6 +17,7 @@ pub mod apply;
 pub mod auth;
 pub mod lease;
 pub mod membership;
+pub mod mutants;
 pub mod mvcc;
 pub mod quota;
 pub mod raft;

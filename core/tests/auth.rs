@@ -1,8 +1,8 @@
 //! Users, roles and the switch, through apply.
 #![allow(clippy::unwrap_used)]
 
-use detcd_core::apply::Step;
-use detcd_core::auth::{AuthStore, ROOT, User};
+use detcd_core::apply::{Step, Write};
+use detcd_core::auth::{AuthStore, AuthWrite, ROOT, User};
 use detcd_core::command::{
     AuthCommand, Command, DeleteRangeRequest, Header, LeaseRevokeRequest, Op, Permission, PermissionKind, PutRequest,
     Request, RoleGrantPermission, RoleRevokePermission, TxnRequest, UserAdd, UserChangePassword,
@@ -70,7 +70,7 @@ fn users_and_roles_are_kept_while_authentication_is_off() {
         (add(&"n".repeat(512)), Err(Rejected::InvalidAuthManagement), 2),
         (
             AuthCommand::UserAdd(UserAdd { name: name("x"), hashed_password: name("?"), ..UserAdd::default() }),
-            Err(Rejected::AuthFailed),
+            Err(Rejected::NoPasswordUser),
             2,
         ),
         (grant("u", "r"), Err(Rejected::RoleNotFound), 2),
@@ -162,7 +162,7 @@ fn passwords_are_kept_as_hashes() {
     assert_eq!(apply(&mut store, change("x", "c2VjcmV0")), Err(Rejected::UserNotFound));
     assert_eq!(apply(&mut store, change("a", "c2V=")), Ok(Reply::Empty), "as Go reads it");
     for wrong in ["c2V", "c2Vj=", "c===", "====", "c2Vj cmV0"] {
-        assert_eq!(apply(&mut store, change("a", wrong)), Err(Rejected::AuthFailed), "{wrong}");
+        assert_eq!(apply(&mut store, change("a", wrong)), Err(Rejected::NoPasswordUser), "{wrong}");
     }
 }
 
@@ -240,7 +240,23 @@ fn a_lease_is_as_closed_as_its_keys() {
     assert_eq!(store.outcome(by("u", 7, end()), &[1]).reply, Err(Rejected::PermissionDenied));
     assert_eq!(store.outcome(by("u", 7, hang("b")), &[1]).reply, Err(Rejected::PermissionDenied));
     let root = store.auth.as_root();
-    assert!(store.outcome(by(&root.username, root.revision, end()), &[1]).reply.is_ok(), "as the leader's keeper does");
+    assert!(store.outcome(by(&root.username, root.revision, end()), &[1]).reply.is_ok(), "as the leader's lessor does");
+}
+
+/// Whoever took the request has compared the password. The revision stays, or each login would make other tokens old.
+#[test]
+fn whoever_authenticates_gets_a_token_until_their_password_changes() {
+    let mut store = guarded();
+    let ask = |user: &str| AuthCommand::Authenticate { name: name(user), password: name(""), simple_token: name("t") };
+    let outcome = store.apply(by("", 0, Command::Auth(ask("u"))), &[1]);
+    let given = AuthWrite::TokenGiven { user: name("u"), prefix: name("t") };
+    assert_eq!((outcome.reply, outcome.writes), (Ok(Reply::Empty), vec![Write::Auth(given)]));
+    assert_eq!(store.auth.revision(), 7);
+    assert_eq!(store.apply(by("", 0, Command::Auth(ask("x"))), &[1]).reply, Err(Rejected::AuthFailed));
+    let change = UserChangePassword { name: name("u"), hashed_password: name("c2Vj\ncmV0\r\n"), ..Default::default() };
+    let outcome = store.apply(by(ROOT, 7, Command::Auth(AuthCommand::UserChangePassword(change))), &[1]);
+    assert!(outcome.writes.contains(&Write::Auth(AuthWrite::TokensVoid(name("u")))), "{outcome:?}");
+    assert_eq!(store.auth.user("u").unwrap().password, "secret");
 }
 
 #[test]

@@ -409,7 +409,7 @@ proptest! {
 #[cfg(mutants)]
 #[test]
 fn the_twin_sees_every_mutant() {
-    use detcd_core::watch::Mutant;
+    use detcd_core::mutants::{Mutant, plant};
     use proptest::test_runner::{Config, TestRunner};
     let mutants = [
         Mutant::GapAtCatchUp,
@@ -424,8 +424,8 @@ fn the_twin_sees_every_mutant() {
     for mutant in mutants {
         let config = Config { cases: 5000, max_shrink_iters: 0, failure_persistence: None, ..Config::default() };
         let found = TestRunner::new(config).run(&prop::collection::vec(act(), 1..120), |acts| {
+            plant(Some(mutant));
             let mut world = World::new();
-            world.watchers.mutant = Some(mutant);
             acts.into_iter().for_each(|act| world.act(act));
             world.settle();
             Ok(())

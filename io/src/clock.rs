@@ -10,8 +10,6 @@ use std::time::{SystemTime, UNIX_EPOCH};
 pub use tokio::time::Instant;
 use tokio::time::Sleep;
 
-use crate::ready_set::{ReadyFlag, ReadySet, ready_set};
-
 /// Milliseconds since 1970 by the wall clock; 0 if the clock stands before that.
 #[must_use]
 pub fn wall_millis() -> u64 {
@@ -19,14 +17,12 @@ pub fn wall_millis() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// What a loop sleeps by that waits again and again until nearly the same moment: one timer, set anew only when it would ring too late, and looked at only when it has rung.
-#[derive(Debug)]
+/// What a loop sleeps by that waits again and again until nearly the same moment: one timer, set anew only when it would ring too late.
+#[derive(Debug, Default)]
 pub struct Alarm {
     sleep: Option<Pin<Box<Sleep>>>,
-    /// When the timer rings, if it has not been heard since it was set.
+    /// When the timer rings, if it has not since it was set.
     at: Option<Instant>,
-    porter: ReadySet,
-    bell: ReadyFlag,
 }
 
 impl Alarm {
@@ -38,29 +34,20 @@ impl Alarm {
         }
     }
 
-    fn poll(&mut self, due: Instant, context: &Context<'_>) -> Poll<()> {
-        self.porter.wait(context);
-        // It rings, too, for a task whose turn is over, of which a timer takes no notice.
-        if !self.bell.hear() && self.at.is_some_and(|at| at <= due) {
-            return Poll::Pending;
-        }
+    fn poll(&mut self, due: Instant, context: &mut Context<'_>) -> Poll<()> {
         let sleep = self.sleep.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(due)));
-        if self.at != Some(due) {
+        if self.at.is_none_or(|at| due < at) {
             sleep.as_mut().reset(due);
             self.at = Some(due);
         }
-        let polled = sleep.as_mut().poll(&mut Context::from_waker(self.bell.waker()));
-        if polled.is_ready() {
-            self.at = None;
+        while sleep.as_mut().poll(context).is_ready() {
+            if self.at.take() == Some(due) {
+                return Poll::Ready(());
+            }
+            sleep.as_mut().reset(due);
+            self.at = Some(due);
         }
-        polled
-    }
-}
-
-impl Default for Alarm {
-    fn default() -> Self {
-        let (porter, [bell]) = ready_set();
-        Self { sleep: None, at: None, porter, bell }
+        Poll::Pending
     }
 }
 

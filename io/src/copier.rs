@@ -25,7 +25,7 @@ use crate::mutants::mutated;
 use crate::store::backend::{Backend, Frozen};
 use crate::store::export::Export;
 use crate::store::online_copy::{Chunk, CopyPause};
-use crate::store::snapshot_metadata::standing;
+use crate::store::snapshot_metadata::read_metadata;
 
 /// Why there is no copy, or no more of it.
 #[derive(Debug, thiserror::Error)]
@@ -86,9 +86,6 @@ pub struct Copier<B: Backend, D: Disk> {
     waiting: VecDeque<MadeAnswer>,
     copies: u64,
     writing: Writing,
-    /// The known bug that it carries, in builds that prove the checkers can fail.
-    #[cfg(mutants)]
-    pub mutant: Option<crate::mutants::Mutant>,
 }
 
 /// The files of copies that were made.
@@ -184,8 +181,6 @@ pub fn copier<B: Backend, D: Disk>(
         waiting: VecDeque::new(),
         copies: 0,
         writing: Writing { applied: gauges.applied(), since: Instant::now(), gauges },
-        #[cfg(mutants)]
-        mutant: None,
     };
     (copier, CopierHandle { asks })
 }
@@ -280,13 +275,7 @@ impl<B: Backend, D: Disk> Copier<B, D> {
             }
             match self.begin().await {
                 Ok((frozen, snapshot, file, path)) => {
-                    #[cfg_attr(not(mutants), expect(unused_mut, reason = "changed in builds with mutants"))]
-                    let mut export = Export::default();
-                    #[cfg(mutants)]
-                    {
-                        export.mutant = self.mutant;
-                    }
-                    let due = Instant::now();
+                    let (export, due) = (Export::default(), Instant::now());
                     self.making = Some(Making { frozen, snapshot, export, file, path, due, answer });
                 }
                 Err(fault) => drop(answer.send(Err(fault.into()))),
@@ -302,7 +291,7 @@ impl<B: Backend, D: Disk> Copier<B, D> {
         self.disk.remove_file(&path).await.map_err(Fault::disk("remove", &path))?;
         file.set_size(0).await.map_err(Fault::disk("empty", &path))?;
         let frozen = self.store.freeze()?;
-        let snapshot = standing(&frozen)?;
+        let snapshot = read_metadata(&frozen)?;
         Ok((frozen, snapshot, file, path))
     }
 
@@ -313,7 +302,7 @@ impl<B: Backend, D: Disk> Copier<B, D> {
             return self.files.leave(making.file).await;
         }
         let began = Instant::now();
-        if mutated!(self, CopyOfAMovingStore)
+        if mutated!(CopyOfAMovingStore)
             && let Ok(frozen) = self.store.freeze()
         {
             making.frozen = frozen;

@@ -24,6 +24,21 @@ impl Entropy {
         Self { generator: ChaCha8Rng::from_seed(seed) }
     }
 
+    /// Another source, which follows from this one's seed and a number, and of which this one's numbers tell nothing.
+    #[must_use]
+    pub fn branch(&self, number: u64) -> Self {
+        let mut generator = self.generator.clone();
+        generator.set_stream(number);
+        Self { generator }
+    }
+
+    /// Fills an array with random bytes.
+    pub fn bytes<const LENGTH: usize>(&mut self) -> [u8; LENGTH] {
+        let mut bytes = [0; LENGTH];
+        self.generator.fill_bytes(&mut bytes);
+        bytes
+    }
+
     /// A number from `min` to `max`, both allowed.
     pub fn draw(&mut self, min: u64, max: u64) -> u64 {
         assert!(min <= max);

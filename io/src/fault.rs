@@ -131,7 +131,7 @@ impl Obstacle {
     pub const fn hint(self) -> &'static str {
         match self {
             Self::Permission => {
-                "nothing is damaged: the user that runs detcd may not use this path; compare its owner and mode (ls -ld) with that user, and give the whole directory back with chown -R, for instance after files were copied as root"
+                "nothing is damaged: the user that runs detcd may not use this path; compare its owner and mode (ls -ld) with that user. If the data directory is there, give it and all in it to that user (chown -R), for instance after files were copied as root; if it is not, make it for that user"
             }
             Self::ReadOnly => {
                 "nothing is damaged: the file system is mounted read-only; the kernel does that when a disk fails (dmesg says so), else mount it for writing"

@@ -75,6 +75,8 @@ pub struct Applied {
     pub reply: Result<Reply, Rejected>,
     /// The store's revision after the command.
     pub revision: i64,
+    /// The place of the command's entry.
+    pub index: Index,
     /// The term of the command's entry.
     pub term: Term,
     /// Keeps the rows that the reply names, if it names any.

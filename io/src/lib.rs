@@ -21,7 +21,6 @@ pub mod handle;
 pub mod limits;
 pub mod mutants;
 pub mod peer;
-pub mod ready_set;
 pub mod snap;
 pub mod snapshots;
 pub mod stats;

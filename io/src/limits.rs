@@ -4,7 +4,7 @@
 pub const ASKS_MAX: usize = 4096;
 /// Requests the driver takes up before it hands on what they caused.
 pub const ASKS_PER_TURN: usize = 1024;
-/// Requests of the lease keeper and of renewals, which must not wait behind a flood of others. Full: the keeper tries again, a renewal waits.
+/// Requests of the lessor and of renewals, which must not wait behind a flood of others. Full: the lessor tries again, a renewal waits.
 pub const URGENT_ASKS_MAX: usize = 1024;
 /// Committed entries not yet applied, beyond which even those are refused (etcd's own limit for them).
 pub const UNAPPLIED_URGENT_MAX: u64 = 10_000;
@@ -12,7 +12,7 @@ pub const UNAPPLIED_URGENT_MAX: u64 = 10_000;
 pub const READ_QUESTIONS_MAX: usize = 1;
 /// Reads that gather for the next question. Beyond it: `too many requests`.
 pub const READS_GATHERED_MAX: usize = 65_536;
-/// Revocations and checkpoints of the keeper that have no answer yet. Beyond it: it asks for no more.
+/// Revocations and checkpoints of the lessor that have no answer yet. Beyond it: it asks for no more.
 pub const KEEPER_ASKS_MAX: usize = 512;
 /// Checkpoints, of up to a thousand leases each, that a leader writes before it ends. Beyond it: the other leases have all of their time again.
 pub const LAST_CHECKPOINTS_MAX: usize = 100;
@@ -40,6 +40,12 @@ pub const SHIPPING_ENTRIES_MAX: u64 = 500_000;
 pub const TRIM_ENTRIES_MOST: u64 = CATCH_UP_ENTRIES;
 /// Bytes of replies that are being prepared or that their clients have not taken yet, all clients together. Beyond it requests wait, then get `too many requests`.
 pub const REPLY_BYTES_MAX: usize = 512 << 20;
+/// Simple tokens that are known. Beyond it: the half goes that was not used for longest, and its clients ask for new ones.
+pub const TOKENS_MAX: usize = 1 << 19;
+/// Passwords that wait to be hashed or compared. Beyond it: `too many requests`.
+pub const PASSWORDS_WAITING_MAX: usize = 4_096;
+/// Passwords of which is remembered whether they were right. Beyond it those go that nobody has used since.
+pub const PASSWORD_VERDICTS_MAX: usize = 8_192;
 /// Keys that a read looks at between two yields to others.
 pub const READ_KEYS_PER_TURN: usize = 1_000;
 /// Bytes of the newest revisions that are kept for watchers. Beyond it the oldest go; who still needs them reads the store.
@@ -59,7 +65,13 @@ pub const WATCH_STREAM_MESSAGES_MAX: usize = 1024;
 /// Rows that laggards are given at once (etcd's batch of revisions). A revision is never cut.
 pub const WATCH_CHUNK_ROWS: usize = 1_000;
 /// Bytes that laggards are given at once. A revision is never cut.
-pub const WATCH_CHUNK_BYTES: usize = 1 << 20;
+pub const WATCH_CHUNK_BYTES: usize = 16 << 20;
+/// The same while more than [`WATCH_WAITING_BYTES`] wait for clients, and what one step reads.
+pub const WATCH_STEP_BYTES: usize = 1 << 20;
+/// Bytes of changes that wait for the clients of all watch streams, from which on laggards are given less at once.
+pub const WATCH_WAITING_BYTES: usize = 64 << 20;
+/// Calls under way that ask for a lock, and as many that ask to lead an election: most of them wait. Beyond it: `too many requests`.
+pub const OWNERSHIP_CALLS_MAX: usize = 16_384;
 /// Copies of the store that exist at once. Beyond it: who wants one waits until another was taken away.
 pub const COPIES_MAX: usize = 8;
 /// Requests of those who take copies away. Full: they wait. As many may wait for a copy to be made; beyond it: `too many requests`.
@@ -81,5 +93,5 @@ const _: () = {
     assert!(UNAPPLIED_MAX < UNAPPLIED_URGENT_MAX);
     assert!(APPLY_COMMANDS_PER_TURN as u64 <= UNAPPLIED_MAX);
     assert!(UNAPPLIED_URGENT_MAX <= OVERLAY_OPERATIONS_MAX as u64);
-    assert!(WATCH_CHUNK_BYTES <= WATCH_STREAM_BYTES_MAX && WATCH_STREAM_BYTES_MAX <= WATCH_RECENT_BYTES_MAX);
+    assert!(WATCH_STEP_BYTES <= WATCH_STREAM_BYTES_MAX && WATCH_STREAM_BYTES_MAX <= WATCH_RECENT_BYTES_MAX);
 };

@@ -1,6 +1,10 @@
-//! Known bugs of this crate's parts, for builds that prove the simulator's oracles can fail.
+//! Known bugs of this crate's parts and of the services, for builds that prove the simulator's oracles can fail (`--cfg mutants`). A normal build has neither this list nor anything of
+//! the places that ask for it.
 //!
-//! Under `--cfg mutants` a value can carry one of these; in a normal build neither the list nor the fields exist.
+//! A place is one short call, `mutated!(Name)`, or one line of its own under `#[cfg(mutants)]`. As in [`detcd_core::mutants`], one bug is planted at a time, for all that runs on a thread.
+
+#[cfg(mutants)]
+use std::cell::Cell;
 
 /// A bug, and where it is.
 #[cfg(mutants)]
@@ -98,22 +102,36 @@ pub enum Mutant {
     SerializableBehind,
     /// Whoever looks at a lease is not told of its last key.
     LastKeyUntold,
-    /// One of compacting the index.
-    Index(detcd_core::mvcc::index::Mutant),
-    /// One of watching.
-    Watch(detcd_core::watch::Mutant),
+    /// A key stays attached to its lease when it is written without one.
+    AttachmentKept,
+    /// A revocation holds in any term, whoever leads in it (etcd issue 15247).
+    RevokedInAnyTerm,
+    /// Followers are offered nothing while somebody lags.
+    FollowersWait,
+    /// A step for laggards reads all that the first one lacks (etcd issue 22264).
+    ChunkUnbounded,
+    /// A token outlives the password that it was given for.
+    TokensKept,
+    /// Whoever waits for a lock has it as soon as one who waited before is gone.
+    TurnAfterOne,
 }
 
 #[cfg(mutants)]
-impl Mutant {
-    /// The bug of watching that this is, if it is one.
-    #[must_use]
-    pub const fn of_watching(self) -> Option<detcd_core::watch::Mutant> {
-        match self {
-            Self::Watch(mutant) => Some(mutant),
-            _ => None,
-        }
-    }
+std::thread_local! {
+    static PLANTED: Cell<Option<Mutant>> = const { Cell::new(None) };
+}
+
+/// Plants a bug on this thread, or none. Returns what was there.
+#[cfg(mutants)]
+pub fn plant(mutant: Option<Mutant>) -> Option<Mutant> {
+    PLANTED.replace(mutant)
+}
+
+/// Whether the bug is planted on this thread.
+#[cfg(mutants)]
+#[must_use]
+pub fn is_planted(mutant: Mutant) -> bool {
+    PLANTED.get() == Some(mutant)
 }
 
 /// Takes the ranges out of a transaction.
@@ -135,10 +153,13 @@ pub(crate) fn without_ranges(command: &mut detcd_core::command::Command) {
     }
 }
 
-/// Puts the messages of a step in reverse, and leaves everything else where it stands.
+/// Puts the messages of a step in reverse, if that is the bug, and leaves everything else where it stands.
 #[cfg(mutants)]
 pub(crate) fn reverse_messages(effects: &mut detcd_core::raft::Effects) {
     use detcd_core::raft::Effect;
+    if !mutated!(MessagesReversed) {
+        return;
+    }
     let is_message = |effect: &Effect| matches!(effect, Effect::Send { .. });
     let mut messages: Vec<Effect> = effects.iter().filter(|effect| is_message(effect)).cloned().collect();
     for effect in effects.iter_mut().filter(|effect| is_message(effect)) {
@@ -149,21 +170,20 @@ pub(crate) fn reverse_messages(effects: &mut detcd_core::raft::Effects) {
 /// Changes what a change of the membership writes.
 #[cfg(mutants)]
 pub(crate) fn tamper(
-    mutant: Mutant,
     is_update: bool,
     membership: &detcd_core::membership::Membership,
     writes: &mut Vec<detcd_core::apply::Write>,
 ) {
     use detcd_core::apply::Write;
-    match mutant {
-        Mutant::UpdateMakesVoter if is_update => {
+    match PLANTED.get() {
+        Some(Mutant::UpdateMakesVoter) if is_update => {
             for write in writes {
                 if let Write::Member(member) = write {
                     member.is_learner = false;
                 }
             }
         }
-        Mutant::ChangeNotStored => writes.retain(|write| match write {
+        Some(Mutant::ChangeNotStored) => writes.retain(|write| match write {
             Write::Member(member) => {
                 membership.get(member.id).is_none_or(|known| known.is_learner == member.is_learner)
             }
@@ -174,14 +194,17 @@ pub(crate) fn tamper(
     }
 }
 
-/// Whether a value carries the named bug. Always `false`, and free, in a normal build.
-macro_rules! mutated {
-    ($value:expr, $mutant:ident) => {{
+/// Whether the named bug is here. Always `false`, and free, in a normal build.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! __mutated {
+    ($mutant:ident) => {{
         #[cfg(mutants)]
-        let mutated = $value.mutant == Some($crate::mutants::Mutant::$mutant);
+        let mutated = $crate::mutants::is_planted($crate::mutants::Mutant::$mutant);
         #[cfg(not(mutants))]
         let mutated = false;
         mutated
     }};
 }
-pub(crate) use mutated;
+#[doc(inline)]
+pub use __mutated as mutated;

@@ -16,7 +16,7 @@ use crate::peer::SnapshotRefused;
 /// What those who carry whole stores have ready.
 #[derive(Debug)]
 pub enum SnapshotEvent {
-    /// By the shipper, for another member.
+    /// By the snapshot sender, for another member.
     Shipment(OutgoingSnapshot),
     /// By the installer, from another member.
     Staged(StagedStore),

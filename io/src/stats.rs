@@ -167,7 +167,7 @@ impl Default for CommitStats {
     }
 }
 
-/// The sweeper's.
+/// The compactor's.
 #[derive(Debug)]
 pub struct SweepStats {
     /// Steps between two pauses.
@@ -213,7 +213,7 @@ pub struct StoreStats {
     pub applies: Box<[Outcomes]>,
     /// Ranges asked for alone.
     pub range: Outcomes,
-    /// The sweeper's.
+    /// The compactor's.
     pub sweeps: SweepStats,
 }
 

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
+use detcd_core::auth::AuthInfo;
 use detcd_core::ids::{Index, MemberId, Term, Ticket};
 use detcd_core::raft::{Entry, EntryKind, LogPosition};
 use detcd_io::bbolt::{self, Meta};
@@ -21,6 +22,7 @@ use detcd_io::wal::{
     DecodeErrorKind, Metadata, Name, Options, Recovered, Repaired, Wal, WalError, entry, marks, repair,
 };
 use detcd_proto::etcdserverpb::PutRequest;
+use detcd_tests::seeds::seeds;
 
 /// etcd's judgement of a log, as its corpus maker writes it.
 #[derive(Deserialize)]
@@ -306,29 +308,18 @@ fn the_fuzzers_find_nothing_in_etcds_logs() {
     assert!(opened >= 25 && started >= 22, "too few of the cases reach far: {opened} opened, {started} started");
 }
 
-/// The files that a target is fed besides its own discoveries: what etcd wrote, and what was found once.
-fn kept(target: &str) -> Vec<(String, Vec<u8>)> {
-    let mut kept: Vec<_> = fs::read_dir(root().join("../fuzz/seeds").join(target))
-        .unwrap()
-        .map(|entry| entry.unwrap().path())
-        .map(|path| (path.display().to_string(), fs::read(&path).unwrap()))
-        .collect();
-    kept.sort();
-    kept
-}
-
 #[test]
 fn what_the_fuzzers_once_found_stays_found() {
-    for (name, bytes) in kept("wal") {
+    for (name, bytes) in seeds("wal") {
         println!("{name}: {:?}", decode_and_repair(&bytes));
     }
-    for (name, bytes) in kept("boot") {
+    for (name, bytes) in seeds("boot") {
         println!("{name}: {:?}", boot::fuzz::start(&bytes));
     }
-    for (name, bytes) in kept("bbolt") {
+    for (name, bytes) in seeds("bbolt") {
         println!("{name}: {:?}", bbolt::fuzz::read(&bytes));
     }
-    for (name, bytes) in kept("snap") {
+    for (name, bytes) in seeds("snap") {
         println!("{name}: {:?}", snap::fuzz::read(&bytes));
     }
 }
@@ -351,7 +342,9 @@ fn the_seeds_are_etcds_logs() {
 #[test]
 fn and_its_directories() {
     let seeds = root().join("../fuzz/seeds/boot");
-    for (name, started) in [("young", true), ("restored", true), ("cluster-3.6", true), ("auth", false)] {
+    for (name, started) in
+        [("young", true), ("restored", true), ("cluster-3.6", true), ("auth", true), ("long-name", false)]
+    {
         let directory = root().join("golden/etcd").join(name).join("member");
         let file = |path: &str| fs::read(directory.join(path)).unwrap();
         let segments = [(Name { seq: 0, index: Index(0) }, file(&format!("wal/{}", Name { seq: 0, index: Index(0) })))];
@@ -408,6 +401,7 @@ const SEEDS: [&str; 12] = [
 fn and_logs_that_were_made_up() {
     let put = detcd_io::codec::entry::encode(
         Ticket(3),
+        AuthInfo::default(),
         Field::Put,
         &PutRequest { key: "a".into(), value: "b".into(), ..PutRequest::default() },
     );

@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use detcd_core::auth::{AuthStore, Role};
+use detcd_core::command::{Permission, PermissionKind};
 use detcd_core::ids::MemberId;
 use detcd_core::mvcc::View as _;
 use detcd_io::bbolt::read::Reader;
@@ -22,7 +24,7 @@ use detcd_io::store::hash::{HashKeys, Hashed};
 use detcd_io::store::lmdb::Lmdb;
 use detcd_io::store::memory::{MemoryBackend, MemoryStores};
 use detcd_io::wal::fuzz::ready;
-use imports::{Case, cases, start};
+use imports::{Case, Rights, cases, start};
 
 /// Whoever starts on it finds what etcd would.
 fn check<B: Backend>(case: &Case, store: &Store<B>) {
@@ -43,6 +45,32 @@ fn check<B: Backend>(case: &Case, store: &Store<B>) {
         assert_eq!(done.hash, *hash, "{} at {revision}", case.name);
     }
     assert_eq!(store.leases().len(), expect.leases, "{}", case.name);
+    if expect.access != Rights::default() {
+        assert_eq!(access(&store.auth()), expect.access, "{}", case.name);
+    }
+}
+
+/// What etcd's clients are told of users and roles.
+fn access(auth: &AuthStore) -> Rights {
+    let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
+    let told = |permission: &Permission| {
+        let kind = match permission.kind {
+            PermissionKind::Read => "READ",
+            PermissionKind::Write => "WRITE",
+            PermissionKind::ReadWrite => "READWRITE",
+            PermissionKind::Unknown(_) => "?",
+        };
+        [kind.to_owned(), text(&permission.key), text(&permission.range_end)]
+    };
+    // This one has no permissions of its own, but all there are.
+    let roots = |role: &Role| (role.name == "root").then(|| ["READWRITE".to_owned(), String::new(), text(b"\0")]);
+    let role = |role: &Role| (role.name.clone(), role.permissions.iter().map(told).chain(roots(role)).collect());
+    Rights {
+        enabled: auth.is_enabled(),
+        revision: auth.revision(),
+        users: auth.users().map(|user| (user.name.clone(), user.roles.clone())).collect(),
+        roles: auth.roles().map(role).collect(),
+    }
 }
 
 fn live_on<D: Disk, B: Backend>(booted: Booted<D, B>) -> Store<B> {
@@ -128,7 +156,7 @@ fn what_is_not_built_is_refused_by_name_and_left_as_it_was() {
         let disk = case.in_memory();
         let Err(error) = boot_in_memory(&disk, &MemoryStores::default()) else { panic!("{} starts", case.name) };
         assert!(matches!(error, BootError::Refused(_)), "{}: {error}", case.name);
-        assert_eq!(error.to_string(), case.expect.refused);
+        assert!(error.to_string().starts_with(&case.expect.refused), "{error}");
         assert_untouched(case, &disk);
         refused += 1;
     }
@@ -208,7 +236,8 @@ fn rows_that_make_no_member_of_ours_are_told() {
     };
     let unbuilt = |what: &str| format!("importing {what} is not built yet in detcd");
     let unfit = |what: &str| format!("d/member/snap/db: {what}");
-    assert_eq!(put("auth", b"authEnabled", &[1]), unbuilt("a store with authentication enabled"));
+    let text = put("authUsers", b"u", b"\x0a\x01v");
+    assert_eq!(text, unfit("cannot be imported: cannot load the store: table authUsers, row u: of another user"));
     let text = put("cluster", b"downgrade", b"{");
     assert!(text.starts_with(&unfit("cannot be imported: cannot load the store: downgrade: ")), "{text}");
     assert_eq!(put("meta", b"storageVersion", b"3.8.0"), unfit("version \"3.8.0\" is not supported"));
@@ -226,7 +255,7 @@ fn rows_that_make_no_member_of_ours_are_told() {
     let text = failure_with_rows(|tables| {
         tables.get_mut(&b"authUsers"[..]).unwrap().insert(vec![b'u'; 600], Vec::new());
     });
-    assert!(text.ends_with("a row of table authUsers under a name of 600 bytes, too long for this version"), "{text}");
+    assert_eq!(text, unfit("table authUsers has a name of 600 bytes, too long for this version"));
 }
 
 /// The log's newest mark names what the database does not have: it was to come from a file that another member had sent.

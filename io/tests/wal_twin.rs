@@ -12,7 +12,7 @@ use detcd_core::ids::{Index, MemberId};
 use detcd_core::raft::{Entry, EntryKind, HardState, LogPosition, Sync, Write};
 use detcd_io::disk::MemoryDisk;
 use detcd_io::wal::fuzz::ready;
-use detcd_io::wal::{Metadata, NOTHING, Options, SnapshotRecord, Wal, marks, read};
+use detcd_io::wal::{Metadata, NOTHING, Opened, Options, SnapshotRecord, Wal, marks, read};
 use detcd_proto::raftpb;
 
 #[derive(Clone, Debug)]
@@ -136,8 +136,9 @@ fn play(ops: &[Op], segment_bytes: u64) {
     assert_eq!(newest, model.mark);
     let beyond = LogPosition { index: newest.index.next(), ..newest };
     for believed in marks.iter().map(|marked| marked.mark).chain([beyond]) {
-        let (wal, recovered, found) = ready(Wal::open_newest(disk.clone(), options.clone(), believed, None)).unwrap();
-        assert_eq!((recovered.hard_state, found), (model.state, newest), "{believed:?}");
+        let opened = ready(Wal::open_newest(disk.clone(), options.clone(), believed, None)).unwrap();
+        let Opened { wal, recovered, mark } = opened;
+        assert_eq!((recovered.hard_state, mark), (model.state, newest), "{believed:?}");
         assert_eq!(recovered.entries, model.entries[newest.index.0 as usize..], "{believed:?}");
         drop(wal);
     }

@@ -49,6 +49,8 @@ mod generated {
     }
 }
 
+pub mod schema;
+
 pub use generated::*;
 
 /// The compiled descriptors of everything above, as a serialized `FileDescriptorSet`.

@@ -1,5 +1,4 @@
-//! The parts of a member and the queues between them. Nothing runs yet: who runs what, and on which thread, is the composition root's affair – the binary's
-//! or the simulator's.
+//! The parts of a member and the queues between them. Nothing runs yet: [`life`](crate::life) lets them run, on the threads or tasks of whoever calls it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,9 +26,10 @@ use detcd_io::workers::leases::LessorTask;
 use detcd_io::workers::send_snapshot::SnapshotSender;
 use tokio::sync::{mpsc, oneshot};
 
+use crate::auth::authenticator::Authenticator;
 use crate::cluster::forward::MemberClient;
 use crate::config::Config;
-use crate::context::{Identity, MaintenanceHandles, Network, RequestLimits, ServerContext};
+use crate::context::{ContextParts, Identity, MaintenanceHandles, Network, RequestLimits, ServerContext};
 use crate::watch::{self, Fanout};
 
 /// What etcd adds to the limit of a request where it cuts watch responses.
@@ -48,13 +48,13 @@ pub struct Assembled<D: Disk, B: Backend> {
     /// Writes the store. Blocks.
     pub committer: Committer<B, D>,
     /// Carry whole stores away and in.
-    pub carriers: SnapshotWorkers<D, B>,
+    pub snapshot_workers: SnapshotWorkers<D, B>,
     /// Removes what compactions leave behind. Runs on the gRPC runtime.
-    pub sweeper: Compactor<B>,
+    pub compactor: Compactor<B>,
     /// Tells watchers what happens. Runs on the gRPC runtime.
     pub fanout: Fanout<B>,
     /// Keeps the leases. Ends after the driver.
-    pub keeper: LessorTask<B>,
+    pub lessor: LessorTask<B>,
     /// What the services share.
     pub member: ServerContext<B>,
     /// Ends the driver when it is sent to or dropped; the writer and the committer end after it.
@@ -74,10 +74,10 @@ pub struct SnapshotWorkers<D: Disk, B: Backend> {
     /// Makes stores of what leaders send. Blocks.
     pub installer: Installer<B, D>,
     /// Has copies made for members that need them. Runs on the gRPC runtime.
-    pub shipper: SnapshotSender,
+    pub snapshot_sender: SnapshotSender,
 }
 
-/// The carriers' ends of their queues to the driver.
+/// The snapshot workers' ends of their queues to the driver.
 struct SnapshotWorkerQueues {
     wanted: mpsc::Receiver<MemberId>,
     installs: mpsc::Receiver<install_snapshot::Job>,
@@ -95,70 +95,79 @@ pub struct DiskStats {
     pub skips_fsync: bool,
 }
 
+/// What a member is given besides its configuration and what boot made.
+pub struct Surroundings {
+    /// Where delays are drawn.
+    pub entropy: Entropy,
+    /// What the wall clock shows: request ids begin there.
+    pub wall_millis: u64,
+    /// Its line to other members.
+    pub peers: Peers,
+    /// What asks other members' services.
+    pub forward: Arc<dyn MemberClient>,
+}
+
 /// Puts a member together from what boot made.
 #[must_use]
 pub fn assemble<D: Disk, B: Backend>(
     booted: Booted<D, B>,
     config: &Config,
-    mut entropy: Entropy,
-    wall_millis: u64,
-    (peers, forward): (Peers, Arc<dyn MemberClient>),
+    surroundings: Surroundings,
 ) -> Assembled<D, B> {
+    let Surroundings { mut entropy, wall_millis, peers, forward } = surroundings;
     let (log, batches) = mpsc::channel(limits::LOG_BATCHES_MAX);
     let (reporter, reports) = mpsc::channel(limits::COMPLETIONS_MAX);
     let (jobs, job_queue) = mpsc::channel(JOBS_MAX);
     let (completer, completions) = mpsc::channel(limits::COMPLETIONS_MAX);
-    let (carrier_lines, carrying) = carrier_lines();
+    let (worker_queues, carrying) = worker_queues();
     let (fault_line, faults) = mpsc::channel(1);
     let (stop, stopped) = oneshot::channel();
     let disk = booted.wal.disk().clone();
-    let places = places(config, &booted);
+    let places = places(config);
     let (defragment, defragments) = mpsc::channel(limits::DEFRAGMENT_ASKS_MAX);
-    #[cfg_attr(not(mutants), expect(unused_mut, reason = "changed in builds with mutants"))]
-    let mut defragmenter = Defragmenter::new(defragments, config.store.copy_chunk);
-    #[cfg(mutants)]
-    {
-        defragmenter.mutant = booted.mutant;
-    }
+    let defragmenter = Defragmenter::new(defragments, config.store.copy_chunk);
     let committer = Committer::new(booted.store.backend().clone(), disk, places, job_queue, completer, defragmenter);
     let (log_stats, commits) = (Arc::clone(booted.wal.stats()), Arc::clone(committer.stats()));
     let written = DiskStats { log: log_stats, commits, skips_fsync: config.data.unsafe_no_fsync };
-    let (watching, limits) = (watching(config, &booted), limits(config, &booted));
+    booted.store.set_token_ttl(config.auth.token_ttl);
+    let auth = Authenticator::new(&config.auth, &entropy);
+    let (watching, limits) = (watching(config), limits(config));
     let dice = Entropy::seeded(entropy.draw(0, u64::MAX));
     let network = Network { transport: Arc::clone(&peers.transport), forward };
     booted.store.stats().slow.expect(config.warnings.apply);
-    let (driver, asker) = Driver::new(Parts {
+    let (driver, handle) = Driver::new(Parts {
         settings: driving(config, &booted, wall_millis),
         raft: booted.raft,
         store: booted.store.clone(),
-        lines: WorkerQueues { log, reports, jobs, completions, carriers: carrier_lines },
+        lines: WorkerQueues { log, reports, jobs, completions, snapshot_workers: worker_queues },
         peers,
         entropy,
         stop: stopped,
     });
-    #[cfg_attr(not(mutants), expect(unused_mut, reason = "changed in builds with mutants"))]
-    let mut sweeper = Compactor::new(booted.store.clone(), asker.clone(), config.store.sweeps, fault_line.clone());
+    let compactor = Compactor::new(booted.store.clone(), handle.clone(), config.store.sweeps, fault_line.clone());
     let (backend, disk) = (booted.store.backend().clone(), booted.wal.disk().clone());
-    #[cfg_attr(not(mutants), expect(unused_mut, reason = "changed in builds with mutants"))]
-    let (mut carriers, copies) = carriers((backend, disk), config, &asker, carrying);
-    #[cfg(mutants)]
-    {
-        sweeper.mutant = booted.mutant;
-        carriers.copier.mutant = booted.mutant;
-    }
-    let keeper = LessorTask::new(booted.store.clone(), asker.clone(), limits.timeout);
-    let (fanout, handle) = Fanout::new(booted.store.clone(), asker.clone(), dice, watching, fault_line.clone());
-    let upkeep = MaintenanceHandles { defragment, copies };
-    let identity = identity(config, booted.metadata);
-    let member = ServerContext::new(asker, booted.store, identity, limits, (handle, upkeep, network), fault_line);
+    let (snapshot_workers, copies) = snapshot_workers((backend, disk), config, &handle, carrying);
+    let lessor = LessorTask::new(booted.store.clone(), handle.clone(), limits.timeout);
+    let (fanout, watchers) = Fanout::new(booted.store.clone(), handle.clone(), dice, watching, fault_line.clone());
+    let member = ServerContext::new(ContextParts {
+        driver: handle,
+        store: booted.store,
+        identity: identity(config, booted.metadata),
+        limits,
+        fanout: watchers,
+        maintenance: MaintenanceHandles::new(defragment, copies),
+        network,
+        auth,
+        faults: fault_line,
+    });
     Assembled {
         driver,
         writer: Writer::new(booted.wal, batches, reporter),
         committer,
-        carriers,
-        sweeper,
+        snapshot_workers,
+        compactor,
         fanout,
-        keeper,
+        lessor,
         member,
         stop,
         faults,
@@ -167,8 +176,8 @@ pub fn assemble<D: Disk, B: Backend>(
     }
 }
 
-/// The queues between the driver and the carriers.
-fn carrier_lines() -> (SnapshotQueues, SnapshotWorkerQueues) {
+/// The queues between the driver and the snapshot workers.
+fn worker_queues() -> (SnapshotQueues, SnapshotWorkerQueues) {
     let (wanted, wants) = mpsc::channel(limits::SHIPMENTS_MAX);
     let (installs, jobs) = mpsc::channel(limits::INSTALLS_MAX);
     // Room for one of each. Whoever has two in it keeps the other waiting until the driver has taken one.
@@ -177,19 +186,19 @@ fn carrier_lines() -> (SnapshotQueues, SnapshotWorkerQueues) {
     (SnapshotQueues { wanted, installs, carried }, carrying)
 }
 
-fn carriers<D: Disk, B: Backend>(
+fn snapshot_workers<D: Disk, B: Backend>(
     (backend, disk): (B, D),
     config: &Config,
-    asker: &DriverHandle,
+    handle: &DriverHandle,
     lines: SnapshotWorkerQueues,
 ) -> (SnapshotWorkers<D, B>, CopierHandle) {
     let SnapshotWorkerQueues { wanted, installs, carried } = lines;
-    let (places, gauges) = (&config.data.places, asker.shared_gauges());
+    let (places, gauges) = (&config.data.places, handle.shared_gauges());
     let (copier, copies) = copier(backend.clone(), disk.clone(), &places.snap(), config.store.copy_chunk, gauges);
     let line = (installs, carried.clone());
     let installer = Installer::new(backend, disk, places.clone(), lease_rules(config), line);
-    let shipper = SnapshotSender::new(asker.clone(), copies.clone(), wanted, carried);
-    (SnapshotWorkers { copier, installer, shipper }, copies)
+    let snapshot_sender = SnapshotSender::new(handle.clone(), copies.clone(), wanted, carried);
+    (SnapshotWorkers { copier, installer, snapshot_sender }, copies)
 }
 
 fn driving<D: Disk, B: Backend>(config: &Config, booted: &Booted<D, B>, wall_millis: u64) -> Settings {
@@ -204,8 +213,6 @@ fn driving<D: Disk, B: Backend>(config: &Config, booted: &Booted<D, B>, wall_mil
         catch_up_entries: config.data.catch_up_entries,
         marked: booted.marked,
         wall_millis,
-        #[cfg(mutants)]
-        mutant: booted.mutant,
     }
 }
 
@@ -213,8 +220,7 @@ fn identity(config: &Config, of: Metadata) -> Identity {
     Identity { cluster: of.cluster, member: of.member, name: config.asked.name.clone() }
 }
 
-#[cfg_attr(not(mutants), expect(unused_variables, reason = "asked in builds with mutants"))]
-fn places<D: Disk, B: Backend>(config: &Config, booted: &Booted<D, B>) -> Places {
+fn places(config: &Config) -> Places {
     let kept = |count: u64| match usize::try_from(count).unwrap_or(usize::MAX) {
         0 => usize::MAX,
         count => count,
@@ -224,19 +230,14 @@ fn places<D: Disk, B: Backend>(config: &Config, booted: &Booted<D, B>) -> Places
         snap: config.data.places.snap(),
         wals_max: kept(config.data.wals_max).max(WALS_LEAST),
         snaps_max: kept(config.data.snapshots_max),
-        #[cfg(mutants)]
-        mutant: booted.mutant,
     }
 }
 
-#[cfg_attr(not(mutants), expect(unused_variables, reason = "asked in builds with mutants"))]
-fn watching<D: Disk, B: Backend>(config: &Config, booted: &Booted<D, B>) -> watch::Settings {
+const fn watching(config: &Config) -> watch::Settings {
     watch::Settings {
         progress_interval: config.watch.progress_interval,
         election: config.raft.election,
         limits: config.watch.limits,
-        #[cfg(mutants)]
-        mutant: booted.mutant.and_then(detcd_io::mutants::Mutant::of_watching),
     }
 }
 
@@ -246,8 +247,7 @@ pub fn lease_rules(config: &Config) -> LeaseSettings {
     LeaseSettings::new(config.raft.heartbeat, config.raft.election_ticks)
 }
 
-#[cfg_attr(not(mutants), expect(unused_variables, reason = "asked in builds with mutants"))]
-fn limits<D: Disk, B: Backend>(config: &Config, booted: &Booted<D, B>) -> RequestLimits {
+fn limits(config: &Config) -> RequestLimits {
     let request_bytes_max = usize::try_from(config.limits.request_bytes_max).unwrap_or(usize::MAX);
     let cut = config.watch.limits.fragment_bytes;
     RequestLimits {
@@ -258,7 +258,7 @@ fn limits<D: Disk, B: Backend>(config: &Config, booted: &Booted<D, B>) -> Reques
         leader_loss: 2 * config.raft.election,
         quota_bytes: config.limits.quota_bytes,
         fragment_bytes: cut.unwrap_or_else(|| request_bytes_max.saturating_add(FRAGMENT_OVERHEAD_BYTES)),
-        #[cfg(mutants)]
-        mutant: booted.mutant,
+        revokes_first: config.features.revokes_first,
+        steps_aside_to_defragment: config.features.steps_aside_to_defragment,
     }
 }

@@ -3,16 +3,20 @@
 //! Invariant: a [`Config`] that exists has passed every check that can be made without touching the disk, and has no field that
 //! still means "the default, to be found later". Reading it has no effects: warnings are returned as lines, errors as values.
 //!
-//! Reading order: this file, [`mod@read`] (from sources to a value), [`validate`] (etcd's rules and texts), [`logging`] (those of the log), [`build`] (values into this
+//! Reading order: this file, [`mod@read`] (from sources to a value), [`validate`] (etcd's rules and texts), [`logging`] (those of the log), [`tls`] (those of certificates), [`features`] (feature gates), [`build`] (values into this
 //! shape, and what is refused because it is not built), [`refused`] (errors and how they end).
 
 pub mod build;
+pub mod features;
 pub mod fuzz;
 pub mod logging;
 pub mod read;
 pub mod refused;
+pub mod tls;
+mod tokens;
 pub mod validate;
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use detcd_core::mvcc::auto_compact::Retention;
@@ -24,10 +28,13 @@ use detcd_io::store::overlay::OverlayMax;
 use detcd_io::workers::apply::ApplyBudget;
 use detcd_io::workers::compact::CompactionPace;
 
+use crate::auth::authenticator::TokenKind;
 use crate::log::{Format, Line, Output, Severity};
 use crate::watch;
+pub use features::Features;
 pub use read::read;
 pub use refused::Refused;
+pub use tls::Tls;
 
 /// Everything a start needs to know from its operator.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -38,10 +45,8 @@ pub struct Config {
     pub data: Data,
     /// Addresses.
     pub urls: Urls,
-    /// How the sockets of listeners are set up.
+    /// How sockets are set up.
     pub sockets: Sockets,
-    /// When clients are pinged.
-    pub keepalive: Keepalive,
     /// Time and votes.
     pub raft: Raft,
     /// What a client may ask for.
@@ -54,8 +59,10 @@ pub struct Config {
     pub logging: Logging,
     /// What takes long enough to be told.
     pub warnings: Warnings,
-    /// Whether metrics tell how long requests of each method take.
-    pub extensive_metrics: bool,
+    /// How clients are known.
+    pub auth: Auth,
+    /// What was switched on.
+    pub features: Features,
 }
 
 /// Directories and what is kept in them.
@@ -82,28 +89,38 @@ pub struct Urls {
     pub listen_peer: Vec<Url>,
     /// Where clients are served.
     pub listen_client: Vec<Url>,
+    /// Where they get HTTP, if anywhere apart from gRPC.
+    pub listen_client_http: Vec<Url>,
+    /// Where only metrics and health are served.
+    pub listen_metrics: Vec<Url>,
     /// What members are told.
     pub advertise_peer: Vec<Url>,
     /// What clients are told.
     pub advertise_client: Vec<Url>,
 }
 
-/// How the sockets of listeners are set up.
-#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+/// How sockets are set up.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Sockets {
     /// `SO_REUSEPORT`: several processes may listen on one address.
     pub reuse_port: bool,
     /// `SO_REUSEADDR`: an address may be taken while connections of its last owner are still ending.
     pub reuse_address: bool,
+    /// Certificates, and who may connect.
+    pub tls: Tls,
+    /// From where other members are called; `None`: as the system chooses.
+    pub local_address: Option<IpAddr>,
 }
 
-/// When a client's connection is pinged, and when it is given up. Neither is ever zero.
+/// When a client's connection is pinged, when it is given up, and how often the client may ping. None is ever zero.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Keepalive {
     /// The time without a word from the client before a ping.
     pub interval: Duration,
     /// The time that the answer to a ping may take.
     pub timeout: Duration,
+    /// The least time between two pings of a client that has a request open.
+    pub client_interval: Duration,
 }
 
 /// What takes longer than this is told in the log.
@@ -113,6 +130,19 @@ pub struct Warnings {
     pub apply: Duration,
     /// A whole request with one answer.
     pub unary_request: Duration,
+    /// Whether metrics tell how long requests of each method take.
+    pub extensive_metrics: bool,
+}
+
+/// How clients are known while authentication is on.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Auth {
+    /// What kind of tokens they get.
+    pub tokens: TokenKind,
+    /// How long a simple token lives that nobody uses.
+    pub token_ttl: Duration,
+    /// Hashing a password takes two to the power of this steps.
+    pub bcrypt_cost: u32,
 }
 
 /// Time and votes.
@@ -143,6 +173,21 @@ pub struct Limits {
     pub streams_max: u32,
     /// Bytes of the store at which writes stop; below zero: never.
     pub quota_bytes: i64,
+    /// When it is pinged.
+    pub keepalive: Keepalive,
+    /// Which pages in browsers may ask for anything.
+    pub browsers: Browsers,
+    /// Whether it may ask in JSON.
+    pub json_gateway: bool,
+}
+
+/// Pages in browsers that may use HTTP. `*` in a list means all.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Browsers {
+    /// Where they come from.
+    pub origins: Vec<String>,
+    /// The hosts for which they ask.
+    pub hosts: Vec<String>,
 }
 
 /// How the store gathers writes.

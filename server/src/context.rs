@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use detcd_core::auth::AuthInfo;
 use detcd_core::ids::{MemberId, Ticket};
 use detcd_core::raft::Refusal;
 use detcd_io::clock::Instant;
@@ -22,12 +23,16 @@ use detcd_io::store::Store;
 use detcd_io::store::backend::Backend;
 use detcd_io::workers::defragment;
 use detcd_proto::etcdserverpb as pb;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tonic::metadata::MetadataMap;
-use tonic::{Response, Status};
+use tonic::{Request, Response, Status};
 
+use crate::auth::authenticator::Authenticator;
+use crate::auth::refusals::Refusals;
+use crate::auth::{Administrator, Caller};
 use crate::cluster::forward::MemberClient;
 use crate::cluster::promotions::Promotions;
+use crate::corruption::found::Found;
 use crate::respond::reply_budget::ReplyBudget;
 use crate::status::{self, Refused};
 use crate::watch::handle::FanoutHandle;
@@ -66,9 +71,10 @@ pub struct RequestLimits {
     pub quota_bytes: i64,
     /// Bytes at which a watch response is cut for who wants that.
     pub fragment_bytes: usize,
-    /// The known bug that services carry, in builds that prove the checkers can fail.
-    #[cfg(mutants)]
-    pub mutant: Option<detcd_io::mutants::Mutant>,
+    /// Whether leases may still be revoked where other requests are too many.
+    pub revokes_first: bool,
+    /// Whether clients are told to go elsewhere while the store is defragmented.
+    pub steps_aside_to_defragment: bool,
 }
 
 /// The way to those who look after the store.
@@ -78,11 +84,34 @@ pub struct MaintenanceHandles {
     pub defragment: mpsc::Sender<defragment::Ask>,
     /// Makes copies.
     pub copies: CopierHandle,
+    /// How many reasons there are for clients to go elsewhere.
+    pub aside: watch::Sender<usize>,
+}
+
+/// Keeps clients away until it is dropped.
+pub(crate) struct Aside(watch::Sender<usize>);
+
+impl Drop for Aside {
+    fn drop(&mut self) {
+        self.0.send_modify(|reasons| *reasons -= 1);
+    }
 }
 
 impl MaintenanceHandles {
+    /// Clients stay.
+    #[must_use]
+    pub fn new(defragment: mpsc::Sender<defragment::Ask>, copies: CopierHandle) -> Self {
+        Self { defragment, copies, aside: watch::Sender::new(0) }
+    }
+
+    /// Has the health service send clients elsewhere for a while.
+    pub(crate) fn step_aside(&self) -> Aside {
+        self.aside.send_modify(|reasons| *reasons += 1);
+        Aside(self.aside.clone())
+    }
+
     /// Defragments the store, and returns once its file is the new one. `None`: the member stops.
-    pub async fn defragment(&self) -> Option<defragment::Answer> {
+    pub async fn defragment(&self, _: &Administrator) -> Option<defragment::Answer> {
         let (ask, answered) = oneshot::channel();
         self.defragment.send(ask).await.ok()?;
         answered.await.ok()
@@ -121,6 +150,10 @@ pub struct ServiceCounters {
     pub snapshots: Histogram,
     /// Learners that were to be promoted.
     pub promotions: Promotions,
+    /// Who did not get in, or was not let do something.
+    pub refusals: Refusals,
+    /// Members that were found to hold other data.
+    pub corruption: Found,
 }
 
 impl Default for ServiceCounters {
@@ -137,6 +170,8 @@ impl Default for ServiceCounters {
             key_hashes: Histogram::new(stats::HASH),
             snapshots: Histogram::new(stats::SNAPSHOT),
             promotions: Promotions::default(),
+            refusals: Refusals::default(),
+            corruption: Found::default(),
         }
     }
 }
@@ -146,16 +181,39 @@ pub struct ServerContext<B> {
     inner: Arc<Inner<B>>,
 }
 
+/// What a member's services work with.
+pub struct ContextParts<B> {
+    /// The way to the log.
+    pub driver: DriverHandle,
+    /// The store.
+    pub store: Store<B>,
+    /// Who this is.
+    pub identity: Identity,
+    /// What requests may ask for.
+    pub limits: RequestLimits,
+    /// The way to the watchers.
+    pub fanout: FanoutHandle,
+    /// The way to the maintenance of the store.
+    pub maintenance: MaintenanceHandles,
+    /// The way to other members.
+    pub network: Network,
+    /// What makes tokens and looks at passwords.
+    pub auth: Authenticator,
+    /// Takes failures of the machine that a service meets.
+    pub faults: mpsc::Sender<Fault>,
+}
+
 struct Inner<B> {
-    asker: DriverHandle,
+    driver: DriverHandle,
     store: Store<B>,
     identity: Identity,
     limits: RequestLimits,
     counts: ServiceCounters,
-    room: ReplyBudget,
+    reply_budget: ReplyBudget,
     fanout: FanoutHandle,
-    upkeep: MaintenanceHandles,
+    maintenance: MaintenanceHandles,
     network: Network,
+    auth: Authenticator,
     faults: mpsc::Sender<Fault>,
 }
 
@@ -166,27 +224,33 @@ impl<B> Clone for ServerContext<B> {
 }
 
 impl<B: Backend> ServerContext<B> {
-    /// A member; a failure of the machine that a service meets goes to `faults`.
+    /// A member of these parts.
     #[must_use]
-    pub fn new(
-        asker: DriverHandle,
-        store: Store<B>,
-        identity: Identity,
-        limits: RequestLimits,
-        (fanout, upkeep, network): (FanoutHandle, MaintenanceHandles, Network),
-        faults: mpsc::Sender<Fault>,
-    ) -> Self {
-        let room = ReplyBudget::new(limits::REPLY_BYTES_MAX, limits.timeout);
+    pub fn new(parts: ContextParts<B>) -> Self {
+        let ContextParts { driver, store, identity, limits, fanout, maintenance, network, auth, faults } = parts;
+        let reply_budget = ReplyBudget::new(limits::REPLY_BYTES_MAX, limits.timeout);
         let counts = ServiceCounters::default();
         Self {
-            inner: Arc::new(Inner { asker, store, identity, limits, counts, room, fanout, upkeep, network, faults }),
+            inner: Arc::new(Inner {
+                driver,
+                store,
+                identity,
+                limits,
+                counts,
+                reply_budget,
+                fanout,
+                maintenance,
+                network,
+                auth,
+                faults,
+            }),
         }
     }
 
     /// The way to the log.
     #[must_use]
-    pub fn asker(&self) -> &DriverHandle {
-        &self.inner.asker
+    pub fn driver(&self) -> &DriverHandle {
+        &self.inner.driver
     }
 
     /// The store.
@@ -209,8 +273,8 @@ impl<B: Backend> ServerContext<B> {
 
     /// Room for replies under preparation.
     #[must_use]
-    pub fn room(&self) -> &ReplyBudget {
-        &self.inner.room
+    pub fn reply_budget(&self) -> &ReplyBudget {
+        &self.inner.reply_budget
     }
 
     /// The way to the watchers.
@@ -219,10 +283,10 @@ impl<B: Backend> ServerContext<B> {
         &self.inner.fanout
     }
 
-    /// The way to the upkeep of the store.
+    /// The way to the maintenance of the store.
     #[must_use]
-    pub fn upkeep(&self) -> &MaintenanceHandles {
-        &self.inner.upkeep
+    pub fn maintenance(&self) -> &MaintenanceHandles {
+        &self.inner.maintenance
     }
 
     /// What carries Raft's messages to other members.
@@ -237,9 +301,15 @@ impl<B: Backend> ServerContext<B> {
         &*self.inner.network.forward
     }
 
+    /// What makes tokens and looks at passwords.
+    #[must_use]
+    pub fn auth(&self) -> &Authenticator {
+        &self.inner.auth
+    }
+
     /// The counters.
     #[must_use]
-    pub fn counts(&self) -> &ServiceCounters {
+    pub fn counters(&self) -> &ServiceCounters {
         &self.inner.counts
     }
 
@@ -250,7 +320,7 @@ impl<B: Backend> ServerContext<B> {
             cluster_id: self.inner.identity.cluster,
             member_id: self.inner.identity.member.0,
             revision,
-            raft_term: self.inner.asker.gauges().applied_term().0,
+            raft_term: self.inner.driver.gauges().applied_term().0,
         }
     }
 
@@ -260,40 +330,32 @@ impl<B: Backend> ServerContext<B> {
         self.inner.store.membership().get(self.inner.identity.member).is_some_and(|member| member.is_learner)
     }
 
-    /// What etcd asks of every request's metadata.
+    /// What etcd asks of every request's metadata. Answers who asks.
     ///
     /// # Errors
     /// This member is a learner; or no leader although the client wants one, or a client version that is not text.
-    pub fn check_metadata(&self, metadata: &MetadataMap) -> Result<(), Status> {
+    pub fn check_metadata<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
         if self.is_learner() {
             return Err(Refused::Learner.into());
         }
-        self.check_metadata_at_any(metadata)
+        self.check_metadata_at_any(request)
     }
 
     /// The same for what a learner does, too: its own state, and reads of it.
     ///
     /// # Errors
     /// As [`Self::check_metadata`], but for the learner.
-    pub fn check_metadata_at_any(&self, metadata: &MetadataMap) -> Result<(), Status> {
-        self.check_auth()?;
+    pub fn check_metadata_at_any<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
+        let metadata = request.metadata();
         if let Some(version) = metadata.get("client-api-version")
             && std::str::from_utf8(version.as_bytes()).is_err()
         {
             return Err(Refused::ClientApiVersion.into());
         }
-        if self.wants_leader(metadata) && self.inner.asker.gauges().leader().is_none() {
+        if self.wants_leader(metadata) && self.inner.driver.gauges().leader().is_none() {
             return Err(Refused::NoLeader.into());
         }
-        Ok(())
-    }
-
-    /// Nobody is served who cannot be checked.
-    ///
-    /// # Errors
-    /// Authentication is on.
-    pub fn check_auth(&self) -> Result<(), Refused> {
-        if self.inner.store.is_auth_enabled() { Err(Refused::AuthUnbuilt) } else { Ok(()) }
+        Ok(Caller::of(request))
     }
 
     /// Whether a client wants to be served only while there is a leader.
@@ -302,39 +364,61 @@ impl<B: Backend> ServerContext<B> {
         metadata.get("hasleader").is_some_and(|value| value.as_bytes() == b"true")
     }
 
-    /// Takes `message` through the log, as the request of `field`, and waits until it is applied here.
+    /// Takes `message` through the log, as the request of `field` that `caller` makes, and waits until it is applied here.
     ///
     /// # Errors
     /// etcd's status for a request that is too large, refused, late or rejected.
-    pub async fn propose(&self, field: Field, message: &impl prost::Message) -> Result<Applied, Status> {
+    pub async fn propose(
+        &self,
+        caller: &Caller,
+        field: Field,
+        message: &impl prost::Message,
+    ) -> Result<Applied, Status> {
+        let info = self.identify(caller).await.map_err(|why| status::status(status::rejected(why)))?;
         let began = Instant::now();
-        let answered = self.propose_in_time(field, message).await;
+        let answered = self.propose_in_time(caller, info, field, message).await;
         self.inner.counts.requests[Op::from(field) as usize].observe(answered.is_ok(), began.elapsed());
         answered
     }
 
-    async fn propose_in_time(&self, field: Field, message: &impl prost::Message) -> Result<Applied, Status> {
-        let ticket = self.inner.asker.ticket();
-        let payload = entry::encode(ticket, field, message);
+    async fn propose_in_time(
+        &self,
+        caller: &Caller,
+        info: AuthInfo,
+        field: Field,
+        message: &impl prost::Message,
+    ) -> Result<Applied, Status> {
+        let ticket = self.inner.driver.ticket();
+        let payload = entry::encode(ticket, info, field, message);
         if payload.len() > self.inner.limits.request_bytes_max {
             return Err(Refused::TooLarge.into());
         }
         let leaderless = AtomicBool::new(false);
-        self.wait_for_answer(self.propose_to_leader(ticket, payload, &leaderless), &leaderless).await
+        let is_urgent = field == Field::LeaseRevoke && self.inner.limits.revokes_first;
+        let proposing = self.propose_to_leader((ticket, &payload), is_urgent, &leaderless);
+        let answer = self.wait_for_answer(proposing, &leaderless).await?;
+        if let Err(why) = answer.reply {
+            self.on_rejected(caller, &payload, why);
+        }
+        Ok(answer)
     }
 
     /// Takes a membership change through the log and waits until it is applied here.
     ///
     /// # Errors
     /// etcd's status for a proposal that is late or refused.
-    pub async fn propose_change(&self, encode: impl FnOnce(Ticket) -> Bytes) -> Result<Applied, Status> {
-        let ticket = self.inner.asker.ticket();
+    pub async fn propose_change(
+        &self,
+        _: &Administrator,
+        encode: impl FnOnce(Ticket) -> Bytes,
+    ) -> Result<Applied, Status> {
+        let ticket = self.inner.driver.ticket();
         let payload = encode(ticket);
         let leaderless = AtomicBool::new(false);
         let proposing = async {
             loop {
-                leaderless.store(self.inner.asker.gauges().leader().is_none(), Ordering::Relaxed);
-                match self.inner.asker.propose_change(ticket, payload.clone()).await {
+                leaderless.store(self.inner.driver.gauges().leader().is_none(), Ordering::Relaxed);
+                match self.inner.driver.propose_change(ticket, payload.clone()).await {
                     // Nothing was appended; the change before it will be over soon.
                     Err(ProposeError::Refused(why @ (Refusal::NoLeader | Refusal::ChangePending))) => {
                         leaderless.store(why == Refusal::NoLeader, Ordering::Relaxed);
@@ -371,13 +455,13 @@ impl<B: Backend> ServerContext<B> {
 
     /// Why a proposal that began then has no answer yet, as far as this member can tell.
     fn why_late(&self, began: Instant) -> Refused {
-        let Inner { asker, store, limits, identity, network, .. } = &*self.inner;
-        if asker.gauges().elected_at().is_some_and(|at| at < began + limits.leader_loss && began < at) {
+        let Inner { driver, store, limits, identity, network, .. } = &*self.inner;
+        if driver.gauges().elected_at().is_some_and(|at| at < began + limits.leader_loss && began < at) {
             return Refused::TimeoutLeaderFailed;
         }
         let own = identity.member;
         let is_connected = |id| network.transport.active_since(id).is_some_and(|since| since < began);
-        let is_lost = match asker.gauges().leader() {
+        let is_lost = match driver.gauges().leader() {
             None => false,
             Some(leader) if leader == own => {
                 let membership = store.membership();
@@ -392,13 +476,18 @@ impl<B: Backend> ServerContext<B> {
     /// Proposes once there is a leader, and says meanwhile whether there is none.
     async fn propose_to_leader(
         &self,
-        ticket: Ticket,
-        payload: Bytes,
+        (ticket, payload): (Ticket, &Bytes),
+        is_urgent: bool,
         leaderless: &AtomicBool,
     ) -> Result<Applied, ProposeError> {
+        let driver = &self.inner.driver;
         loop {
-            leaderless.store(self.inner.asker.gauges().leader().is_none(), Ordering::Relaxed);
-            match self.inner.asker.propose(ticket, payload.clone(), None).await {
+            leaderless.store(driver.gauges().leader().is_none(), Ordering::Relaxed);
+            let answered = match is_urgent {
+                true => driver.propose_urgently(ticket, payload.clone(), None).await,
+                false => driver.propose(ticket, payload.clone(), None).await,
+            };
+            match answered {
                 Err(ProposeError::Refused(Refusal::NoLeader)) => {
                     leaderless.store(true, Ordering::Relaxed);
                     tokio::time::sleep(LEADER_POLL).await;
@@ -415,7 +504,7 @@ impl<B: Backend> ServerContext<B> {
     pub async fn read_barrier(&self) -> Result<(), Status> {
         let asking = async {
             loop {
-                match self.inner.asker.read_barrier().await {
+                match self.inner.driver.read_barrier().await {
                     Err(ProposeError::Refused(Refusal::NoLeader)) => tokio::time::sleep(LEADER_POLL).await,
                     answered => return answered,
                 }
@@ -425,7 +514,7 @@ impl<B: Backend> ServerContext<B> {
             Ok(Ok(())) => Ok(()),
             Ok(Err(why)) => Err(status::status(status::unanswered(why))),
             Err(_) => {
-                self.asker().gauges().counted().slow_reads.fetch_add(1, Ordering::Relaxed);
+                self.driver().gauges().counted().slow_reads.fetch_add(1, Ordering::Relaxed);
                 return Err(Refused::Timeout.into());
             }
         };

@@ -14,16 +14,13 @@ use axum::middleware::{self, Next};
 use axum::routing::any;
 use detcd_core::command::{AlarmKind, RangeRequest};
 use detcd_io::store::backend::Backend;
+use detcd_server::auth::Caller;
 use detcd_server::context::{ServerContext, VERSION};
-use detcd_server::respond::chunked_range::AcceptsChunks;
-use detcd_server::respond::reply_budget::SharedPermit;
-use http_body_util::BodyExt as _;
 
+use crate::access::Access;
 use crate::metrics::Metrics;
-use crate::metrics::rpc::Rpcs;
 use crate::paths::{self, Port};
-use crate::transport::chunked_body::in_pieces;
-use crate::transport::deadline;
+use crate::transport::grpc::GrpcServices;
 use crate::vars;
 
 const TEXT: &str = "text/plain; charset=utf-8";
@@ -49,28 +46,69 @@ struct WithMember<B> {
     member: ServerContext<B>,
 }
 
-/// Everything on a client port: the gRPC services and the HTTP paths beside them.
+/// The HTTP paths of clients, beside gRPC or on a port of their own (`--listen-client-http-urls`).
 pub(crate) fn client_router<B: Backend>(
-    grpc: Router,
     member: ServerContext<B>,
     metrics: Metrics,
-    receive_max: usize,
+    (access, json): (Arc<Access>, Router),
+    grpc: Option<Arc<GrpcServices>>,
 ) -> Router {
-    let rpcs = Arc::clone(metrics.rpcs());
-    let client = Client { member: member.clone(), metrics };
-    let http = Router::new()
-        .route("/health", any(health::<B>))
-        .merge(LIVEZ.router())
-        .merge(READYZ.router())
-        .route("/metrics", any(scrape::<B>))
-        .route("/debug/vars", any(variables::<B>))
-        .with_state(client);
-    grpc.layer(middleware::from_fn(deadline::within))
-        .layer(middleware::from_fn(only_grpc))
-        .merge(http)
-        .merge(peer_paths(member))
-        .fallback(not_found)
-        .layer(middleware::from_fn(move |request, next| counted(request, next, Arc::clone(&rpcs), receive_max)))
+    http_paths(Client { member, metrics })
+        .merge(json)
+        .fallback(async move |request: Request<Body>| {
+            let is_meant_for_grpc = |grpc: &Arc<GrpcServices>| grpc.has(request.uri().path());
+            if request.version() == Version::HTTP_2 && grpc.as_ref().is_some_and(is_meant_for_grpc) {
+                return no_grpc(request).await;
+            }
+            no_path().await
+        })
+        .layer(middleware::from_fn(move |request: Request<Body>, next| {
+            let admitted = access.admit(&request);
+            async move {
+                match admitted {
+                    Ok(cors) => cors.on(answered_early(request, next, Port::Client).await),
+                    Err(refused) => *refused,
+                }
+            }
+        }))
+}
+
+/// What a port has besides gRPC whose HTTP paths are on ports of their own.
+pub(crate) fn no_router() -> Router {
+    Router::new().fallback(no_grpc)
+}
+
+/// Says what gRPC's Go server says of a request that is none of its own.
+async fn no_grpc(request: Request<Body>) -> Response<Body> {
+    let kind = request.headers().get(CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
+    let kind = String::from_utf8_lossy(kind);
+    text(StatusCode::UNSUPPORTED_MEDIA_TYPE, format!("invalid gRPC request content-type {kind:?}\n"))
+}
+
+/// What a port has that was asked for with `--listen-metrics-urls`.
+pub(crate) fn metrics_router<B: Backend>(member: ServerContext<B>, metrics: Metrics) -> Router {
+    monitoring_paths()
+        .with_state(Client { member, metrics })
+        .fallback(no_path)
+        .layer(middleware::from_fn(|request, next| answered_early(request, next, Port::Metrics)))
+}
+
+fn http_paths<B: Backend>(client: Client<B>) -> Router {
+    let member = client.member.clone();
+    monitoring_paths().route("/debug/vars", any(variables::<B>)).with_state(client).merge(peer_paths(member))
+}
+
+/// How the member is.
+fn monitoring_paths<B: Backend>() -> Router<Client<B>> {
+    let health = Router::new().route("/health", any(health::<B>));
+    health.merge(LIVEZ.router()).merge(READYZ.router()).route("/metrics", any(scrape::<B>))
+}
+
+async fn answered_early(request: Request<Body>, next: Next, port: Port) -> Response<Body> {
+    match paths::answer(&request, port) {
+        Some(answer) => answer,
+        None => next.run(request).await,
+    }
 }
 
 /// Everything on a peer port.
@@ -82,65 +120,6 @@ fn peer_paths<B: Backend>(member: ServerContext<B>) -> Router {
     Router::new().route("/version", any(version::<B>)).with_state(WithMember { member })
 }
 
-/// Lets only gRPC through to the services, as etcd does: a page in a browser could send anything else across origins.
-async fn only_grpc(mut request: Request<Body>, next: Next) -> Response<Body> {
-    if request.version() != Version::HTTP_2 {
-        return text(StatusCode::NOT_FOUND, "404 page not found\n".to_owned());
-    }
-    let kind = request.headers().get(CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
-    if !kind.starts_with(b"application/grpc") {
-        let kind = String::from_utf8_lossy(kind);
-        return text(StatusCode::UNSUPPORTED_MEDIA_TYPE, format!("invalid gRPC request content-type {kind:?}\n"));
-    }
-    request.extensions_mut().insert(AcceptsChunks);
-    keep_room(in_pieces(next.run(request).await))
-}
-
-/// Ties the room that a response holds to its body: it is free again when the client has taken the last byte, or is gone.
-fn keep_room(mut response: Response<Body>) -> Response<Body> {
-    let Some(kept) = response.extensions_mut().remove::<SharedPermit>() else { return response };
-    response.map(|body| {
-        Body::new(body.map_frame(move |frame| {
-            // Dropped with the body.
-            let _ = &kept;
-            frame
-        }))
-    })
-}
-
-/// Counts a request of gRPC, and answers one that is too large in etcd's words.
-async fn counted(request: Request<Body>, next: Next, rpcs: Arc<Rpcs>, receive_max: usize) -> Response<Body> {
-    if let Some(answer) = paths::answer(&request, Port::Client) {
-        return answer;
-    }
-    let (request, call) = rpcs.begin(request);
-    let response = etcds_size_error(next.run(request).await, receive_max);
-    match call {
-        Some(call) => call.answered(response),
-        None => response,
-    }
-}
-
-/// Says what gRPC's Go server says of a message above the limit; tonic has words and a code of its own.
-fn etcds_size_error(mut response: Response<Body>, receive_max: usize) -> Response<Body> {
-    let headers = response.headers_mut();
-    if headers.get("grpc-status").is_some_and(|code| code == "11")
-        && let Some(found) = headers.get("grpc-message").and_then(|text| size_found(text.to_str().ok()?))
-    {
-        let text = format!("grpc: received message larger than max ({found} vs. {receive_max})");
-        headers.insert("grpc-status", HeaderValue::from_static("8"));
-        headers.insert("grpc-message", HeaderValue::from_str(&text).expect("digits and plain words"));
-    }
-    response
-}
-
-/// The size in tonic's text, which comes percent-encoded.
-fn size_found(text: &str) -> Option<u64> {
-    let text = text.replace("%20", " ");
-    let rest = text.strip_prefix("Error, decoded message length too large: found ")?;
-    rest.split(' ').next()?.parse().ok()
-}
-
 /// A reply as Go's `http.Error` writes it.
 pub(crate) fn text(status: StatusCode, body: String) -> Response<Body> {
     let mut response = Response::new(Body::from(body));
@@ -150,22 +129,18 @@ pub(crate) fn text(status: StatusCode, body: String) -> Response<Body> {
     response
 }
 
-/// Services that etcd has and this server does not have yet.
-const UNBUILT: [&str; 3] = ["etcdserverpb.Auth", "v3lockpb.Lock", "v3electionpb.Election"];
+async fn no_path() -> Response<Body> {
+    text(StatusCode::NOT_FOUND, "404 page not found\n".to_owned())
+}
 
 async fn not_found(uri: Uri, headers: HeaderMap) -> Response<Body> {
     let is_grpc = headers.get(CONTENT_TYPE).is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
     if is_grpc {
-        let mut parts = uri.path().trim_start_matches('/').rsplitn(2, '/');
-        let (method, service) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
-        let text = if UNBUILT.contains(&service) {
-            format!("{method} of {service} is not built yet in detcd")
-        } else {
-            format!("unknown service {service}")
-        };
-        return tonic::Status::unimplemented(text).into_http();
+        let path = uri.path().trim_start_matches('/');
+        let service = path.rsplit_once('/').map_or("", |(service, _)| service);
+        return tonic::Status::unimplemented(format!("unknown service {service}")).into_http();
     }
-    text(StatusCode::NOT_FOUND, "404 page not found\n".to_owned())
+    no_path().await
 }
 
 /// `Some` if the method is not GET: etcd names the one it allows.
@@ -215,7 +190,7 @@ async fn health<B: Backend>(
     let excluded: Vec<&str> = parameters(query.as_deref(), "exclude").collect();
     let reason = if let Some(alarm) = alarm(&client.member, &excluded) {
         Some(format!("ALARM {alarm}"))
-    } else if !serializable && client.member.asker().gauges().leader().is_none() {
+    } else if !serializable && client.member.driver().gauges().leader().is_none() {
         Some("RAFT NO LEADER".to_owned())
     } else {
         probe(&client.member, serializable).await.err().map(|error| format!("RANGE ERROR:{error}"))
@@ -253,7 +228,7 @@ fn alarm<B: Backend>(member: &ServerContext<B>, excluded: &[&str]) -> Option<&'s
 async fn probe<B: Backend>(member: &ServerContext<B>, serializable: bool) -> Result<(), String> {
     let key = bytes::Bytes::from_static(b"\0");
     let request = RangeRequest { key, limit: 1, keys_only: true, serializable, ..Default::default() };
-    member.range(&request).await.map(drop).map_err(|status| status.message().to_owned())
+    member.range(&Caller::MEMBER, &request).await.map(drop).map_err(|status| status.message().to_owned())
 }
 
 /// The checks of `/livez` and `/readyz`.
@@ -349,7 +324,7 @@ impl Checks {
         match self.all.iter().find(|check| check.name() == name) {
             // Who asks for one check gets it.
             Some(check) => checked(&client, self.kind, &[*check], &[], query.as_deref()).await,
-            None => text(StatusCode::NOT_FOUND, "404 page not found\n".to_owned()),
+            None => no_path().await,
         }
     }
 
@@ -365,32 +340,8 @@ impl Checks {
 }
 
 async fn scrape<B: Backend>(State(client): State<Client<B>>) -> Response<Body> {
-    let mut response = Response::new(Body::from(client.metrics.text(&client.member)));
+    let mut response = Response::new(Body::from(client.metrics.text(&client.member).await));
     let format = "text/plain; version=0.0.4; charset=utf-8; escaping=underscores";
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(format));
     response
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use detcd_server::respond::reply_budget::ReplyBudget;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn room_is_held_until_the_body_is_taken() {
-        let mut held = ReplyBudget::new(1 << 20, Duration::ZERO).enter();
-        held.grow_to(1 << 19).await.expect("an empty room");
-        let kept = held.keep().expect("it is not small");
-        let seen = Arc::downgrade(&kept);
-        let mut response = Response::new(Body::from("reply"));
-        response.extensions_mut().insert(kept);
-        let response = keep_room(response);
-        assert_eq!(seen.strong_count(), 1);
-        let bytes = response.into_body().collect().await.expect("a body in memory").to_bytes();
-        assert_eq!((bytes.as_ref(), seen.strong_count()), (&b"reply"[..], 0));
-        assert!(ReplyBudget::new(1 << 20, Duration::ZERO).enter().keep().is_none(), "small replies hold nothing");
-    }
 }

@@ -1,28 +1,31 @@
 //! Renewing a lease and looking at one: what the Lease service and whoever else holds leases share.
 //!
-//! A renewal does not go through the log. The keeper answers at once, or says what has to be done first – prove that this member leads, clear
+//! A renewal does not go through the log. The lessor answers at once, or says what has to be done first – prove that this member leads, clear
 //! what a checkpoint stored – and is then asked again: what was seen before a wait is not believed after it (etcd issue 20590).
 
 use std::time::Duration;
 
 use bytes::Bytes;
+use detcd_core::apply::permit::Action;
+use detcd_core::auth::AuthInfo;
 use detcd_core::ids::{LeaseId, MemberId, Term};
 use detcd_core::lease::Renewal;
 use detcd_io::codec::entry::{self, Field};
 use detcd_io::handle::ProposeError;
 use detcd_io::limits;
+use detcd_io::mutants::mutated;
 use detcd_io::store::backend::Backend;
 use detcd_io::workers::leases;
 use detcd_proto::etcdserverpb as pb;
 use tonic::Status;
 
+use crate::auth::{Caller, Permit};
 use crate::cluster::forward::Asking;
 use crate::context::ServerContext;
-use crate::mutants::mutated;
 use crate::respond::reply_budget::{BudgetExhausted, ReplyPermit};
 use crate::status::{self, Refused};
 
-/// How often one who waits for the keeper looks again.
+/// How often one who waits for the lessor looks again.
 const POLL: Duration = Duration::from_millis(20);
 /// The pause between two questions to a leader that did not answer.
 const AGAIN: Duration = Duration::from_millis(50);
@@ -45,10 +48,11 @@ impl<B: Backend> ServerContext<B> {
     /// Renews a lease and says for how many seconds; zero if there is no such lease. If another member leads, it is asked.
     ///
     /// # Errors
-    /// No leader, or no proof that this member is the one, within the request timeout.
-    pub async fn renew_lease(&self, id: LeaseId) -> Result<i64, Status> {
+    /// No right to its keys; no leader, or no proof that this member is the one, within the request timeout.
+    pub async fn renew_lease(&self, caller: &Caller, id: LeaseId) -> Result<i64, Status> {
         let renewing = async {
             loop {
+                let _permit = self.permit_lease(caller, Action::RenewLease(id), id).await?;
                 match self.leader_elsewhere() {
                     Some((leader, urls)) => {
                         match self.unless_deposed(leader, self.forward().renew_lease(urls, id)).await {
@@ -63,9 +67,15 @@ impl<B: Backend> ServerContext<B> {
                 }
             }
         };
-        match tokio::time::timeout(self.limits().timeout, renewing).await {
-            Ok(renewed) => renewed,
-            Err(_) => Err(self.why_not_kept()),
+        self.in_time(renewing).await.unwrap_or_else(|| Err(self.why_not_kept()))
+    }
+
+    /// What was answered; `None` if that took too long. Once the driver is gone there will be no answer, however long somebody waits.
+    async fn in_time<T>(&self, answering: impl Future<Output = Result<T, Status>>) -> Option<Result<T, Status>> {
+        tokio::select! {
+            biased;
+            answered = tokio::time::timeout(self.limits().timeout, answering) => answered.ok(),
+            () = self.driver().stopped() => Some(Err(Refused::Stopped.into())),
         }
     }
 
@@ -75,7 +85,7 @@ impl<B: Backend> ServerContext<B> {
     /// [`Refused::NotPrimary`] if this member does not lead, or not for sure.
     pub async fn renew_lease_here(&self, id: LeaseId) -> Result<i64, Status> {
         let renewing = async {
-            while self.asker().gauges().leading().is_some() {
+            while self.driver().gauges().leading().is_some() {
                 match self.try_renewal(id).await? {
                     Some(ttl) => return Ok(ttl),
                     None => tokio::time::sleep(POLL).await,
@@ -83,16 +93,15 @@ impl<B: Backend> ServerContext<B> {
             }
             Err(Refused::NotPrimary.into())
         };
-        let renewed = tokio::time::timeout(self.limits().timeout, renewing).await;
-        renewed.unwrap_or_else(|_| Err(Refused::NotPrimary.into()))
+        self.in_time(renewing).await.unwrap_or_else(|| Err(Refused::NotPrimary.into()))
     }
 
-    /// One attempt at the own keeper. `None`: it has to be asked again.
+    /// One attempt at the own lessor. `None`: it has to be asked again.
     async fn try_renewal(&self, id: LeaseId) -> Result<Option<i64>, Status> {
         match self.store().renew_lease(id) {
             Renewal::Renewed { ttl } => return Ok(Some(ttl)),
             // It may have been granted through a member that applies faster than this one.
-            Renewal::Missing => match self.asker().read_barrier_urgently().await {
+            Renewal::Missing => match self.driver().read_barrier_urgently().await {
                 Ok(()) => {}
                 Err(ProposeError::Stopped) => return Err(Refused::Stopped.into()),
                 Err(_) => return Ok(None),
@@ -111,14 +120,14 @@ impl<B: Backend> ServerContext<B> {
 
     /// The leader and where it is reached, if another member leads.
     fn leader_elsewhere(&self) -> Option<(MemberId, Vec<String>)> {
-        let leader = self.asker().gauges().leader().filter(|&leader| leader != self.identity().member)?;
+        let leader = self.driver().gauges().leader().filter(|&leader| leader != self.identity().member)?;
         self.store().membership().get(leader).map(|member| (leader, member.peer_urls.clone()))
     }
 
-    /// What `leader` answers. `None` if that is nothing, or if it leads no longer: one that hangs, or is cut off, may leave its askers without a word for as long as a lease lives.
+    /// What `leader` answers. `None` if that is nothing, or if it leads no longer: one that hangs, or is cut off, may leave those who ask without a word for as long as a lease lives.
     async fn unless_deposed<T>(&self, leader: MemberId, asked: Asking<T>) -> Option<T> {
         let deposed = async {
-            while self.asker().gauges().leader() == Some(leader) {
+            while self.driver().gauges().leader() == Some(leader) {
                 tokio::time::sleep(AGAIN).await;
             }
         };
@@ -132,8 +141,53 @@ impl<B: Backend> ServerContext<B> {
     /// Looks at a lease; `None` if there is no such lease. If another member leads, it is asked.
     ///
     /// # Errors
-    /// No leader within the request timeout, or it changed meanwhile.
-    pub async fn look_at_lease(&self, id: LeaseId, wants_keys: bool) -> Result<Option<LeaseSeen>, Status> {
+    /// No right to its keys, if they are asked for; no leader within the request timeout, or it changed meanwhile.
+    pub async fn look_at_lease(
+        &self,
+        caller: &Caller,
+        id: LeaseId,
+        wants_keys: bool,
+    ) -> Result<Option<LeaseSeen>, Status> {
+        let action = if wants_keys { Action::ReadLease(id) } else { Action::BeKnown };
+        let permit = self.permit_lease(caller, action, id).await?;
+        let seen = self.look_at_lease_anywhere(id, wants_keys).await?;
+        if wants_keys {
+            self.recheck(&permit)?;
+        }
+        if let Some(LeaseSeen { keys, .. }) = &seen
+            && !keys.is_empty()
+        {
+            // The leader may know of keys that were hung on it since, or that this member has not heard of.
+            let _permit = self.permit(caller, Action::ReadKeys(keys)).await?;
+        }
+        Ok(seen)
+    }
+
+    /// All leases, for somebody who may read the keys of each.
+    ///
+    /// # Errors
+    /// No right to them.
+    pub async fn list_leases(&self, caller: &Caller) -> Result<Vec<LeaseId>, Status> {
+        let known = self.permit(caller, Action::BeKnown).await?;
+        let leases = self.store().leases();
+        if self.store().is_auth_enabled() {
+            for &id in &leases {
+                let _permit = self.permit(caller, Action::ReadLease(id)).await?;
+            }
+        }
+        self.recheck(&known)?;
+        Ok(leases)
+    }
+
+    /// Asks for a right that depends on a lease's keys. Those of one that was granted through a faster member are waited for.
+    async fn permit_lease(&self, caller: &Caller, action: Action<'_>, id: LeaseId) -> Result<Permit, Status> {
+        if self.store().is_auth_enabled() && self.store().lease(id).is_none() {
+            self.read_barrier().await?;
+        }
+        self.permit(caller, action).await
+    }
+
+    async fn look_at_lease_anywhere(&self, id: LeaseId, wants_keys: bool) -> Result<Option<LeaseSeen>, Status> {
         let looking = async {
             while !self.store().keeps_leases() {
                 if let Some((leader, urls)) = self.leader_elsewhere() {
@@ -147,21 +201,20 @@ impl<B: Backend> ServerContext<B> {
             }
             self.look_at_lease_here(id, wants_keys).await
         };
-        let looked = tokio::time::timeout(self.limits().timeout, looking).await;
-        looked.unwrap_or_else(|_| Err(self.why_not_kept()))
+        self.in_time(looking).await.unwrap_or_else(|| Err(self.why_not_kept()))
     }
 
-    /// The same at the own keeper alone.
+    /// The same at the own lessor alone.
     ///
     /// # Errors
     /// This member does not lead any more, or is stopping.
     pub async fn look_at_lease_here(&self, id: LeaseId, wants_keys: bool) -> Result<Option<LeaseSeen>, Status> {
-        let is_current = self.asker().read_barrier_urgently().await;
+        let is_current = self.driver().read_barrier_urgently().await;
         is_current.map_err(|why| status::status(status::unanswered(why)))?;
         let Some(row) = self.store().lease(id) else { return Ok(None) };
-        let mut held = self.room().enter();
+        let mut held = self.reply_budget().enter();
         let mut keys = if wants_keys { self.lease_keys(id, &mut held).await? } else { Vec::new() };
-        if mutated!(self.limits(), LastKeyUntold) {
+        if mutated!(LastKeyUntold) {
             keys.pop();
         }
         match self.store().lease_left(id) {
@@ -189,24 +242,24 @@ impl<B: Backend> ServerContext<B> {
         }
     }
 
-    /// Asks the log whether this member leads in `term`, and tells the keeper.
+    /// Asks the log whether this member leads in `term`, and tells the lessor.
     async fn prove_leadership(&self, term: Term) -> Result<(), Status> {
         let at = self.store().lease_time();
-        match self.asker().read_barrier_urgently().await {
-            Ok(()) if self.asker().gauges().leading() == Some(term) => self.store().on_leadership_proved(term, at),
+        match self.driver().read_barrier_urgently().await {
+            Ok(()) if self.driver().gauges().leading() == Some(term) => self.store().on_leadership_proved(term, at),
             Err(ProposeError::Stopped) => return Err(Refused::Stopped.into()),
             Ok(()) | Err(_) => tokio::time::sleep(POLL).await,
         }
         Ok(())
     }
 
-    /// Takes the stored remainder of a lease out of the table, in `term`. Whether that worked shows when the keeper is asked again.
+    /// Takes the stored remainder of a lease out of the table, in `term`. Whether that worked shows when the lessor is asked again.
     async fn clear_remainder(&self, term: Term, id: LeaseId) -> Result<(), Status> {
         let checkpoints = vec![pb::LeaseCheckpoint { id: id.0, remaining_ttl: 0 }];
         let message = pb::LeaseCheckpointRequest { checkpoints };
-        let ticket = self.asker().ticket();
-        let payload = entry::encode(ticket, Field::LeaseCheckpoint, &message);
-        match self.asker().propose_urgently(ticket, payload, Some(term)).await {
+        let ticket = self.driver().ticket();
+        let payload = entry::encode(ticket, AuthInfo::default(), Field::LeaseCheckpoint, &message);
+        match self.driver().propose_urgently(ticket, payload, Some(term)).await {
             Ok(_) => {}
             Err(ProposeError::Stopped) => return Err(Refused::Stopped.into()),
             Err(_) => tokio::time::sleep(POLL).await,
@@ -220,11 +273,11 @@ impl<B: Backend> ServerContext<B> {
     /// Not while an etcd is among the members. Unless its gate `LeaseCheckpoint` is on, an etcd that leads renews a lease for no more than what is remembered of it, and its holder, who
     /// was promised all of its time, loses it.
     pub async fn remember_leases(&self) {
-        let (store, asker) = (self.store().clone(), self.asker().clone());
-        let keeps = !asker.is_closed() && asker.gauges().leading().is_some() && !store.leases().is_empty();
+        let (store, driver) = (self.store().clone(), self.driver().clone());
+        let keeps = !driver.is_closed() && driver.gauges().leading().is_some() && !store.leases().is_empty();
         if keeps && self.others_clear_checkpoints().await {
             // A task of its own: whoever waits for it may give up.
-            let remembering = tokio::spawn(leases::remember(store, asker, REMEMBERING));
+            let remembering = tokio::spawn(leases::remember(store, driver, REMEMBERING));
             remembering.await.expect("a panic ends the process");
         }
     }
@@ -245,9 +298,9 @@ impl<B: Backend> ServerContext<B> {
         tokio::time::timeout(ASKING, asking).await.unwrap_or(false)
     }
 
-    /// What to say when no keeper answered in time.
+    /// What to say when no lessor answered in time.
     fn why_not_kept(&self) -> Status {
-        let gauges = self.asker().gauges();
+        let gauges = self.driver().gauges();
         match gauges.leader() {
             None => Refused::NoLeader.into(),
             Some(_) if gauges.leading().is_some() => Refused::NotPrimary.into(),

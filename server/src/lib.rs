@@ -3,20 +3,24 @@
 //! Invariant: nothing here decides what the cluster agrees on. This library decodes, asks and encodes; listeners, signals and exits belong
 //! to the binary.
 //!
-//! Reading order: [`flags`] and [`config`] (what was asked), [`context`] (what all services share), [`status`] (the one table of errors), [`respond::reply`]
-//! (and [`respond::chunked_range`]), [`quota`], [`watch`] (who watches what), [`grpc`] (the services), [`cluster::election`] and [`cluster::publish`] (what a member does and tells after a start), [`maintenance::auto_compact`] and
-//! [`maintenance::first_defragment`] (upkeep that nobody asks for).
+//! Reading order: [`flags`] and [`config`] (what was asked), [`context`] (what all services share), [`auth`] (who asks), [`certificate`] (who that is by TLS), [`status`] (the one table of errors), [`respond::reply`]
+//! (and [`respond::chunked_range`]), [`quota`], [`watch`] (who watches what), [`grpc`] (the services), [`json`] (their messages for browsers and scripts), [`life`] (a member from its start to its end in order), [`corruption`] (members that hold different data), [`cluster::election`] and [`cluster::publish`] (what it does and tells after a start), [`maintenance::auto_compact`] and
+//! [`maintenance::first_defragment`] (maintenance that nobody asks for).
 
+pub mod auth;
+pub mod certificate;
 pub mod cluster;
 pub mod compose;
 pub mod config;
 pub mod context;
+pub mod corruption;
 pub mod flags;
 pub mod grpc;
+pub mod json;
 pub mod lease;
+pub mod life;
 pub mod log;
 pub mod maintenance;
-mod mutants;
 pub mod quota;
 pub mod respond;
 pub mod status;

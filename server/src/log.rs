@@ -5,6 +5,7 @@
 //! that `tracing` does not have), and a `tracing` layer for everybody else.
 
 mod output;
+pub mod repeats;
 mod rotate;
 
 use std::fmt::{self, Write as _};

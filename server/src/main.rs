@@ -3,6 +3,8 @@
 //! Exit codes: 0 after `--help`, `--version`, or a signal to process 1; 1 when a start is refused or the machine fails; 2 for a command line that
 //! cannot be read. A member that is told to end by a signal ends by that signal, as etcd does.
 
+mod access;
+mod gateway;
 mod http;
 mod metrics;
 mod paths;
@@ -20,11 +22,12 @@ use detcd_io::boot::machine::go_arch;
 use detcd_server::config::{self, Config, Logging, Request};
 use detcd_server::flags::help;
 use detcd_server::flags::redact::redacted_args;
+use detcd_server::life::Ended;
 use detcd_server::log::{Format, Line, Log, Severity};
 use tracing_subscriber::layer::SubscriberExt as _;
 
 use crate::process::signals::Told;
-use crate::run::{Ended, run};
+use crate::run::run;
 
 fn main() -> ExitCode {
     let told = match Told::listen(end_by) {
@@ -92,13 +95,16 @@ fn start(config: &Config, told: &Told, words: &[String], lines: &[Line]) -> Exit
         ));
         return ExitCode::FAILURE;
     }
-    match run(config, told, &log) {
-        Ok(Ended::Signal(signal)) => end_by(signal),
-        Ok(Ended::Removed | Ended::Installing) => {}
+    let ended = match run(config, told, &log) {
+        Ok(ended) => ended,
         Err(failure) => {
             log.write(&failure.line());
             return ExitCode::FAILURE;
         }
+    };
+    log.write(&Line::new(Severity::Info, "closed etcd server"));
+    if let Ended::Signal(signal) = ended {
+        end_by(signal);
     }
     ExitCode::SUCCESS
 }

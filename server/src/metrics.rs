@@ -3,21 +3,25 @@
 //! The registry is a value, not a global: two members in one process would not share it.
 
 mod alarms;
+mod auth;
+mod corruption;
 mod families;
 mod kept;
 mod leases;
 mod peers;
 mod process;
 pub(crate) mod rpc;
+mod tls;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use detcd_io::boot::start_counters::StartCounters;
 use detcd_io::store::backend::Backend;
 use detcd_server::compose::DiskStats;
+use detcd_server::config::Config;
 use detcd_server::context::{ServerContext, VERSION};
+use detcd_server::flags::gates::GATES;
 use prometheus::core::Collector;
 use prometheus::{Gauge, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder};
 
@@ -33,11 +37,19 @@ pub(crate) struct Metrics {
     inner: Arc<Inner>,
 }
 
+/// What is counted elsewhere in the process.
+pub(crate) struct Sources {
+    /// By the parts that write to the disk.
+    pub(crate) written: DiskStats,
+    /// Of the talk with other members.
+    pub(crate) peers: Arc<PeerCounters>,
+    /// Of connections, by listener.
+    pub(crate) places: Vec<Arc<Places>>,
+}
+
 struct Inner {
     registry: Registry,
-    written: DiskStats,
-    peers: Arc<PeerCounters>,
-    places: [Arc<Places>; 2],
+    sources: Sources,
     rpcs: Arc<Rpcs>,
     scrapes: Scrapes,
     alarms: alarms::Told,
@@ -129,21 +141,20 @@ impl Metrics {
     pub(crate) fn new<B: Backend>(
         member: &ServerContext<B>,
         journal: &StartCounters,
-        (written, peers, places): (DiskStats, Arc<PeerCounters>, [Arc<Places>; 2]),
-        (extensive, slow): (bool, Duration),
+        sources: Sources,
+        config: &Config,
     ) -> Self {
         let registry = Registry::new();
         let maker = Maker(&registry);
         add_constants(&maker, member);
         add_starts(&maker, journal);
+        add_features(&maker, config);
         registry.register(Box::new(leases::Leases::new(member.store().clone()))).expect("each name once");
         let process = prometheus::process_collector::ProcessCollector::for_self();
         registry.register(Box::new(process)).expect("each name once");
         let inner = Inner {
-            written,
-            peers,
-            places,
-            rpcs: Arc::new(Rpcs::new(extensive, slow)),
+            sources,
+            rpcs: Arc::new(Rpcs::new(config.warnings.extensive_metrics, config.warnings.unary_request)),
             scrapes: Scrapes::default(),
             alarms: alarms::Told::default(),
             sampled: Sampled::new(&maker),
@@ -182,22 +193,26 @@ impl Metrics {
     }
 
     /// The text of a scrape.
-    pub(crate) fn text<B: Backend>(&self, member: &ServerContext<B>) -> String {
+    pub(crate) async fn text<B: Backend>(&self, member: &ServerContext<B>) -> String {
+        let certificates = tls::states(&self.inner.sources.places).await;
         self.inner.sampled.sample(member);
         self.inner.watching.sample(member);
         let scrapes = &self.inner.scrapes;
         scrapes.in_flight.fetch_add(1, Ordering::Relaxed);
         let mut out = Families::default();
         scrapes.add(&mut out);
-        kept::add_written(&mut out, &self.inner.written);
+        kept::add_written(&mut out, &self.inner.sources.written);
         kept::add_store(&mut out, member);
         kept::add_requests(&mut out, member);
-        kept::add_promotions(&mut out, member.counts());
-        kept::add_driver(&mut out, member.asker().gauges().counted());
-        peers::add(&mut out, member.identity().member, &self.inner.peers);
+        kept::add_promotions(&mut out, member.counters());
+        auth::add(&mut out, &member.counters().refusals);
+        corruption::add(&mut out, &member.counters().corruption);
+        kept::add_driver(&mut out, member.driver().gauges().counted());
+        peers::add(&mut out, member.identity().member, &self.inner.sources.peers);
         self.inner.alarms.add(&mut out, &member.store().alarms());
         self.inner.rpcs.add(&mut out);
-        process::add(&mut out, &self.inner.places);
+        process::add(&mut out, &self.inner.sources.places);
+        tls::add(&mut out, &certificates);
         let mut families = self.inner.registry.gather();
         families.extend(out.into_all());
         families.sort_by(|one, other| one.name().cmp(other.name()));
@@ -235,6 +250,18 @@ fn add_constants<B: Backend>(maker: &Maker<'_>, member: &ServerContext<B>) {
     version.with_label_values(&[VERSION]).set(1);
     let id = maker.gauges("etcd_server_id", "Server or member ID in hexadecimal format.", &["server_id"]);
     id.with_label_values(&[member.identity().member.to_string().as_str()]).set(1);
+}
+
+fn add_features(maker: &Maker<'_>, config: &Config) {
+    let enabled = maker.gauges(
+        "etcd_server_feature_enabled",
+        "Whether or not a feature is enabled. 1 is enabled, 0 is not.",
+        &["name", "stage"],
+    );
+    for gate in GATES {
+        let is_on = config.features.gates[gate.name];
+        enabled.with_label_values(&[gate.name, gate.stage.name()]).set(i64::from(is_on));
+    }
 }
 
 fn add_starts(maker: &Maker<'_>, journal: &StartCounters) {
@@ -290,8 +317,8 @@ impl Sampled {
     }
 
     fn sample<B: Backend>(&self, member: &ServerContext<B>) {
-        let gauges = member.asker().gauges();
-        let counts = member.counts();
+        let gauges = member.driver().gauges();
+        let counts = member.counters();
         let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
         self.has_leader.set(i64::from(gauges.leader().is_some()));
         self.is_leader.set(i64::from(gauges.leads()));

@@ -8,6 +8,7 @@ use axum::http::{Method, Request, Response, StatusCode, Version};
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Port {
     Client,
+    Metrics,
     Peer,
 }
 
@@ -20,16 +21,21 @@ pub(crate) fn answer<B>(request: &Request<B>, port: Port) -> Option<Response<Bod
     if method == Method::OPTIONS && (port == Port::Client || path == "*") {
         return Some(Response::new(Body::empty()));
     }
-    let clean = clean(path)?;
-    let location = request.uri().query().map_or_else(|| clean.clone(), |query| format!("{clean}?{query}"));
+    clean(path).map(|clean| lead_to(request, &clean))
+}
+
+/// Sends a client to another path with the same query.
+pub(crate) fn lead_to<B>(request: &Request<B>, path: &str) -> Response<Body> {
+    let location = request.uri().query().map_or_else(|| path.to_owned(), |query| format!("{path}?{query}"));
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
-    if method == Method::GET {
+    if request.method() == Method::GET {
         *response.body_mut() = Body::from(format!("<a href=\"{}\">Temporary Redirect</a>.\n\n", escaped(&location)));
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));
     }
-    response.headers_mut().insert(LOCATION, HeaderValue::try_from(location).ok()?);
-    Some(response)
+    let location = HeaderValue::try_from(location).expect("it is made of parts of a path and a query");
+    response.headers_mut().insert(LOCATION, location);
+    response
 }
 
 /// The path without repeated slashes and dots, if it has any.
@@ -81,8 +87,10 @@ mod tests {
         for path in ["/", "/health", "/nothing", "//health", "*"] {
             assert_eq!(asked(Method::OPTIONS, path, Port::Client).unwrap().status(), 200, "{path}");
         }
-        assert_eq!(asked(Method::OPTIONS, "*", Port::Peer).unwrap().status(), 200);
-        assert!(asked(Method::OPTIONS, "/members", Port::Peer).is_none());
+        for port in [Port::Peer, Port::Metrics] {
+            assert_eq!(asked(Method::OPTIONS, "*", port).unwrap().status(), 200);
+            assert!(asked(Method::OPTIONS, "/health", port).is_none());
+        }
         assert!(asked(Method::GET, "/health", Port::Client).is_none());
         let over_http2 = Request::options("/").version(Version::HTTP_2).body(Body::empty()).unwrap();
         assert!(answer(&over_http2, Port::Client).is_none(), "which is gRPC's alone");

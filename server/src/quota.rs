@@ -8,12 +8,13 @@ use detcd_core::command::{PutRequest, TxnRequest};
 use detcd_core::quota;
 use detcd_core::reply::Rejected;
 use detcd_io::codec::entry::Field;
+use detcd_io::mutants::mutated;
 use detcd_io::store::backend::Backend;
 use detcd_proto::etcdserverpb as pb;
 use tonic::Status;
 
+use crate::auth::Caller;
 use crate::context::ServerContext;
-use crate::mutants::mutated;
 use crate::status;
 
 /// What a request would add to the store, in bytes, by etcd's estimate.
@@ -72,14 +73,14 @@ impl<B: Backend> ServerContext<B> {
     }
 
     fn fits(&self, cost: Cost) -> bool {
-        let one_more = i64::from(mutated!(self.limits(), QuotaReached));
+        let one_more = i64::from(mutated!(QuotaReached));
         fits(self.store().size().allocated, cost, self.limits().quota_bytes + one_more)
     }
 
     /// What a transaction would add.
     #[must_use]
     pub fn cost_of_txn(&self, request: &TxnRequest) -> Cost {
-        if mutated!(self.limits(), QuotaForgetsTxn) { Cost(0) } else { Cost::of_txn(request) }
+        if mutated!(QuotaForgetsTxn) { Cost(0) } else { Cost::of_txn(request) }
     }
 
     async fn raise_no_space(&self) {
@@ -89,7 +90,7 @@ impl<B: Backend> ServerContext<B> {
             alarm: pb::AlarmType::Nospace.into(),
         };
         // The client is refused whether it succeeds or not.
-        if let Err(status) = self.propose(Field::Alarm, &request).await {
+        if let Err(status) = self.propose(&Caller::MEMBER, Field::Alarm, &request).await {
             tracing::warn!(%status, "the alarm of a full store could not be raised");
         }
     }

@@ -1,4 +1,4 @@
-//! One life of a member: bind, boot, run the parts, publish, serve, and end in order.
+//! The lives of a member in a process of its own: bind, boot, and what the library's [`live`] needs around it: threads, sockets, signals.
 //!
 //! Ports are bound before the data directory is touched, and clients are served only after the member has published itself: `ready to serve
 //! client requests` and the service manager's readiness mean exactly that.
@@ -18,66 +18,72 @@ use detcd_io::boot::options::{Recovery, StartOptions};
 use detcd_io::boot::plan::{Plan, Planned, StartWarning, plan};
 use detcd_io::boot::refusal::StartRefusal;
 use detcd_io::boot::start_counters::{self, StartCounters};
+use detcd_io::boot::url;
 use detcd_io::clock::wall_millis;
 use detcd_io::disk::RealDisk;
-use detcd_io::driver::{self, Peers};
+use detcd_io::driver::Peers;
 use detcd_io::entropy::Entropy;
 use detcd_io::fault::Fault;
-use detcd_io::peer::snapshot_receiver::{SnapshotReceiver, spool};
+use detcd_io::peer::snapshot_receiver::{SnapshotReceiver, receiver};
 use detcd_io::peer::{Directory, Peer, Transport as _, inbox};
 use detcd_io::snap::membership;
 use detcd_io::store::lmdb::Lmdb;
 use detcd_io::wal::SEGMENT_BYTES;
-use detcd_server::cluster::election;
-use detcd_server::cluster::publish;
-use detcd_server::compose::{Assembled, DiskStats, SnapshotWorkers, assemble, lease_rules};
+use detcd_server::compose::{Surroundings, assemble, lease_rules};
 use detcd_server::config::Config;
 use detcd_server::context::ServerContext;
+use detcd_server::corruption::at_start::Inconsistent;
+use detcd_server::life::{self, Ended, Host, live};
 use detcd_server::log::{Line, Log, Severity};
-use detcd_server::maintenance::auto_compact;
-use detcd_server::maintenance::first_defragment;
-use tokio::runtime::{Builder, Runtime};
-use tokio::sync::{mpsc, oneshot, watch};
+use nix::libc::c_int;
+use tokio::runtime::Builder;
+use tokio::sync::watch;
 
-use crate::metrics::Metrics;
+use crate::metrics::{Metrics, Sources};
 use crate::peer::discovery::others;
 use crate::peer::member_client::HttpMemberClient;
 use crate::peer::starting::Starting;
 use crate::peer::{Membership, Network};
 use crate::process::allocator;
 use crate::process::descriptors;
+use crate::process::priority;
 use crate::process::signals::Told;
 use crate::process::systemd;
 use crate::process::worker_threads::Workers;
 use crate::transport::connection_limit::{Listener, Places};
-use crate::transport::listeners::{self, Bound, Serving};
+use crate::transport::dialer::Dialer;
+use crate::transport::listeners::{self, Bound, ClientListener, Serving};
 use crate::transport::resolver::Names;
+use crate::transport::tls::Unusable;
 
 /// For the names of this member's own URLs to be found, as in etcd.
 const NAMES_WITHIN: Duration = Duration::from_secs(30);
 
-/// How a member's life ended well.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Ended {
-    /// By this signal.
-    Signal(i32),
-    /// By its removal from the cluster.
-    Removed,
-    /// By a leader's store, on which it starts again.
-    Installing,
-}
-
-/// How it ended otherwise.
+/// Why a member ended that nobody told to.
 #[derive(Debug)]
 pub(crate) enum Failure {
     /// It did not start.
     Boot(BootError),
     /// A port could not be bound.
-    Listener { address: String, cause: String },
+    Listener { network: &'static str, address: String, cause: String },
+    /// A certificate, key or list cannot be used.
+    Tls(Unusable),
     /// The machine failed.
     Fault(Fault),
     /// The process could not be set up.
     Process(std::io::Error),
+    /// The member holds other data than its cluster.
+    Inconsistent(Inconsistent),
+}
+
+impl From<life::Failure> for Failure {
+    fn from(failure: life::Failure) -> Self {
+        match failure {
+            life::Failure::Fault(fault) => Self::Fault(fault),
+            life::Failure::Process(error) => Self::Process(error),
+            life::Failure::Inconsistent(why) => Self::Inconsistent(why),
+        }
+    }
 }
 
 impl Failure {
@@ -88,14 +94,43 @@ impl Failure {
                 let line = Line::new(Severity::Fatal, "discovery failed").with("error", error.to_string());
                 with_hint(line, &error.hint())
             }
-            Self::Listener { address, cause } => Line::new(Severity::Fatal, "discovery failed")
-                .with("error", format!("listen tcp {address}: bind: {cause}")),
+            Self::Listener { network, address, cause } => {
+                let line = Line::new(Severity::Fatal, "discovery failed");
+                let error = format!("listen {network} {address}: bind: {cause}");
+                with_hint(line.with("error", error), listener_hint(network, cause))
+            }
+            Self::Tls(error) => {
+                let line = Line::new(Severity::Fatal, "discovery failed").with("error", error.to_string());
+                with_hint(line, &error.hint)
+            }
             Self::Fault(fault) => {
                 let line = Line::new(Severity::Fatal, "the member stops: the machine failed");
                 with_hint(line.with("error", fault.to_string()), fault.hint())
             }
+            Self::Inconsistent(why) => {
+                let line = Line::new(Severity::Fatal, "discovery failed").with("error", why.to_string());
+                with_hint(line, why.hint())
+            }
             Self::Process(error) => Line::new(Severity::Fatal, "cannot start").with("error", error.to_string()),
         }
+    }
+}
+
+/// What to do about a port that could not be bound.
+fn listener_hint(network: &str, cause: &str) -> &'static str {
+    match cause {
+        "address already in use" if network == "unix" => {
+            "another process listens at this path (ss -lxp tells which), or something else lies there than a socket: name another path"
+        }
+        _ if network == "unix" => "this user must be able to make a file there, with a path of at most 107 bytes",
+        "address already in use" => {
+            "another process has this port (ss -tanp tells which): end it, or choose other ports in the --listen-…-urls, and the same in the URLs that are advertised"
+        }
+        "cannot assign requested address" => {
+            "no interface of this machine has that address: compare it with ip address"
+        }
+        "permission denied" => "this user may not listen on ports below 1024: choose a higher one",
+        _ => "",
     }
 }
 
@@ -122,13 +157,13 @@ impl Counters {
         if let Some(path) = &self.path
             && let Err(error) = start_counters::save(path, &self.journal)
         {
-            tracing::warn!(%error, path = %path.display(), "cannot keep the counters of starts");
+            tracing::warn!(%error, path = %path.display(), "cannot keep the counters of starts; the member runs without them");
         }
     }
 }
 
 /// Runs a member until a signal or a failure ends it: one life, or several if leaders send their store.
-pub(crate) fn run(config: &Config, told: &Told, log: &Log) -> Result<Ended, Failure> {
+pub(crate) fn run(config: &Config, told: &Told, log: &Log) -> Result<Ended<c_int>, Failure> {
     descriptors::raise_limit();
     let mut config = config.clone();
     loop {
@@ -139,10 +174,12 @@ pub(crate) fn run(config: &Config, told: &Told, log: &Log) -> Result<Ended, Fail
         }
         // Those who sent the store have come since: they are not to be given up.
         config.asked.recovery = Recovery::Ordinary;
+        // What the leader has sent is compared with what it has, if anybody compares.
+        config.features.compares_at_start = false;
     }
 }
 
-fn run_once(config: &Config, told: &Told, log: &Log) -> Result<Ended, Failure> {
+fn run_once(config: &Config, told: &Told, log: &Log) -> Result<Ended<c_int>, Failure> {
     let began = Instant::now();
     let runtime = Workers::start().map_err(Failure::Process)?;
     let mut counters = Counters::load(config);
@@ -150,7 +187,7 @@ fn run_once(config: &Config, told: &Told, log: &Log) -> Result<Ended, Failure> {
         counters.change(StartCounters::on_listener_failure);
     })?;
     allocator::let_huge_pages(false);
-    let booted = runtime.block_on(start(config, &ports.starting)).map_err(|error| {
+    let booted = runtime.block_on(start(config, &ports)).map_err(|error| {
         counters.change(|journal| journal.on_bootstrap_error(error.reason()));
         log.write(&Line::new(Severity::Error, "bootstrap failed").with("error", error.to_string()));
         Failure::Boot(error)
@@ -162,45 +199,48 @@ fn run_once(config: &Config, told: &Told, log: &Log) -> Result<Ended, Failure> {
     allocator::give_back();
     allocator::let_huge_pages(true);
     let _living = told.living();
-    let life = Life { config, told, counters, began };
-    let (ended, copier) = life.live(&runtime, booted, ports)?;
+    let (ended, threads) = runtime.block_on(live_on(config, told, booted, ports, (counters, began)))?;
     // With the services go the last who could ask for a copy, and with the copier the last who has the store open.
     drop(runtime);
-    let _ = copier.join();
+    for thread in threads {
+        let _ = thread.join();
+    }
     Ok(ended)
 }
 
 /// The member's sockets. Other members are answered from the first moment on, clients once the member has published itself.
 struct Ports {
-    clients: Vec<Listener>,
+    clients: Vec<ClientListener>,
+    monitors: Vec<Listener>,
     peers: Serving,
     starting: Starting,
     closing_peers: watch::Sender<bool>,
-    places: [Arc<Places>; 2],
+    places: Vec<Arc<Places>>,
+    /// The way to other members.
+    dialer: Dialer,
 }
 
 impl Ports {
     async fn open(config: &Config) -> Result<Self, Failure> {
-        let Bound { clients, peers, places } = listeners::bind(config).await?;
+        let Bound { clients, monitors, peers, places, peer_tls } = listeners::bind(config).await?;
+        let dialer = Dialer::new(peer_tls, config.sockets.local_address);
         let (closing_peers, closed) = watch::channel(false);
         let starting = Starting::default();
         let peers = listeners::serve_peers(peers, &starting.router(), &closed);
-        Ok(Self { clients, peers, starting, closing_peers, places })
+        Ok(Self { clients, monitors, peers, starting, closing_peers, places, dialer })
     }
 }
 
 /// Looks up what the plan needs, and boots.
-async fn start(config: &Config, starting: &Starting) -> Result<Booted<RealDisk, Lmdb>, BootError> {
+async fn start(config: &Config, ports: &Ports) -> Result<Booted<RealDisk, Lmdb>, BootError> {
     let start = Start {
         places: config.data.places.clone(),
-        asked: looked_up(config, starting).await,
+        asked: looked_up(config, ports).await,
         machine: machine(),
         segment_bytes: SEGMENT_BYTES,
         raft: raft_config(config),
         leases: lease_rules(config),
         gathered_rows_max: IndexLoader::ROWS_MAX,
-        #[cfg(mutants)]
-        mutant: None,
     };
     let disk = RealDisk { skips_fsync: config.data.unsafe_no_fsync };
     if disk.skips_fsync {
@@ -212,7 +252,7 @@ async fn start(config: &Config, starting: &Starting) -> Result<Booted<RealDisk, 
 }
 
 /// What was asked, with what has to be looked up for it: addresses, and other members where this one has never run.
-async fn looked_up(config: &Config, starting: &Starting) -> StartOptions {
+async fn looked_up(config: &Config, ports: &Ports) -> StartOptions {
     let (mut asked, machine) = (config.asked.clone(), machine());
     let found = inspect(&RealDisk::default(), &config.data.places).await;
     if let Ok(Planned { plan: Plan::Restart(_) | Plan::Import(_), .. }) = plan(&found, &asked, &machine) {
@@ -222,8 +262,8 @@ async fn looked_up(config: &Config, starting: &Starting) -> StartOptions {
     // What is refused whatever others say needs nobody to be asked.
     if let Ok(Planned { plan: Plan::Create(_), .. }) | Err(StartRefusal::NobodyToJoin) = plan(&found, &asked, &machine)
     {
-        starting.never_ran();
-        asked.others = others(&asked).await;
+        ports.starting.never_ran();
+        asked.others = others(&asked, &ports.dialer).await;
     }
     asked
 }
@@ -252,147 +292,143 @@ fn tell_notices(booted: &Booted<RealDisk, Lmdb>, log: &Log) {
     }
 }
 
-/// What stays the same through one life.
-struct Life<'a> {
+/// Puts the member together and lives its life. Answers with the threads that are left of it.
+async fn live_on(
+    config: &Config,
+    told: &Told,
+    booted: Booted<RealDisk, Lmdb>,
+    ports: Ports,
+    (counters, began): (Counters, Instant),
+) -> Result<(Ended<c_int>, Vec<JoinHandle<()>>), Failure> {
+    let mut seed = [0; 32];
+    getrandom::fill(&mut seed).map_err(|error| Failure::Process(std::io::Error::other(error.to_string())))?;
+    let Ports { clients, monitors, peers, starting, closing_peers, places, dialer } = ports;
+    let (network, receiver, line) = network(config, &booted, &dialer);
+    let surroundings = Surroundings {
+        entropy: Entropy::from_bytes(seed),
+        wall_millis: wall_millis(),
+        peers: line,
+        forward: Arc::new(HttpMemberClient::new(dialer)),
+    };
+    let parts = assemble(booted, config, surroundings);
+    let sources = Sources { written: parts.written.clone(), peers: Arc::clone(network.counts()), places };
+    let metrics = Metrics::new(&parts.member, &counters.journal, sources, config);
+    let (router, following) = (listeners::peer_router(parts.member.clone(), network.clone()), network.clone());
+    if config.features.compares_at_start {
+        starting.can_be_compared(router.clone());
+    }
+    tokio::spawn(async move {
+        following.is_told().await;
+        starting.finished(router);
+    });
+    // From the first moment on: whether a member comes up is what they want to know.
+    let monitors = listeners::serve_monitors(monitors, &parts.member, &metrics, config, &closing_peers.subscribe());
+    let mut process = Process {
+        config,
+        told,
+        counters,
+        began,
+        metrics,
+        threads: Vec::new(),
+        clients: Clients::Bound(clients),
+        closing_clients: watch::Sender::new(false),
+        monitors: Some(monitors),
+        peers: Some(peers),
+        closing_peers,
+        network,
+    };
+    process.hash_passwords(&parts.member).map_err(Failure::Process)?;
+    let ended = live(parts, receiver, config, &mut process).await?;
+    Ok((ended, process.threads))
+}
+
+/// The process around a member.
+struct Process<'a> {
     config: &'a Config,
     told: &'a Told,
     counters: Counters,
     began: Instant,
+    metrics: Metrics,
+    threads: Vec<JoinHandle<()>>,
+    clients: Clients,
+    closing_clients: watch::Sender<bool>,
+    monitors: Option<Serving>,
+    peers: Option<Serving>,
+    closing_peers: watch::Sender<bool>,
+    network: Network,
 }
 
-impl Life<'_> {
-    fn live(
-        mut self,
-        runtime: &Runtime,
-        booted: Booted<RealDisk, Lmdb>,
-        ports: Ports,
-    ) -> Result<(Ended, JoinHandle<()>), Failure> {
-        let mut seed = [0; 32];
-        getrandom::fill(&mut seed).map_err(|error| Failure::Process(std::io::Error::other(error.to_string())))?;
-        let (network, spool, peers) = network(self.config, &booted);
-        let assembled = assemble(
-            booted,
-            self.config,
-            Entropy::from_bytes(seed),
-            wall_millis(),
-            (peers, Arc::new(HttpMemberClient::default())),
-        );
-        let Assembled {
-            driver,
-            writer,
-            committer,
-            carriers: SnapshotWorkers { copier, installer, shipper },
-            sweeper,
-            fanout,
-            keeper,
-            member,
-            stop,
-            faults,
-            written,
-            claim,
-        } = assembled;
-        let threads = [
-            thread("detcd-wal", writer.run()).map_err(Failure::Process)?,
-            thread("detcd-store", committer.run()).map_err(Failure::Process)?,
-            thread("detcd-install", installer.run()).map_err(Failure::Process)?,
-        ];
-        let copier = thread("detcd-copy", copier.run()).map_err(Failure::Process)?;
-        // They end with those who ask them, and have nothing to bring to an end.
-        thread("detcd-spool", spool.run()).map_err(Failure::Process)?;
-        let ended = runtime.block_on(async {
-            let driver = tokio::spawn(driver.run());
-            tokio::spawn(sweeper.run());
-            tokio::spawn(shipper.run());
-            tokio::spawn(fanout.run());
-            // Ends by itself once the driver is gone.
-            tokio::spawn(keeper.run());
-            self.serve((member, written), (ports, network), driver, faults, stop).await
-        });
-        // The driver is gone, and with it the other ends of their queues.
-        for thread in threads {
-            let _ = thread.join();
-        }
-        drop(claim);
-        ended.map(|ended| (ended, copier))
-    }
+/// The sockets of clients.
+enum Clients {
+    Bound(Vec<ClientListener>),
+    Served(Serving),
+    Closed,
+}
 
-    async fn serve(
-        &mut self,
-        (member, written): (ServerContext<Lmdb>, DiskStats),
-        (ports, network): (Ports, Network),
-        mut driver: tokio::task::JoinHandle<Result<driver::Ended, Fault>>,
-        mut faults: mpsc::Receiver<Fault>,
-        stop: oneshot::Sender<()>,
-    ) -> Result<Ended, Failure> {
-        let (closing, closed) = watch::channel(false);
-        let Ports { clients: bound_clients, peers, starting, closing_peers, places } = ports;
-        let counted = (written, Arc::clone(network.counts()), places);
-        let told = (self.config.extensive_metrics, self.config.warnings.unary_request);
-        let metrics = Metrics::new(&member, &self.counters.journal, counted, told);
-        let (router, following) = (listeners::peer_router(member.clone(), network.clone()), network.clone());
-        tokio::spawn(async move {
-            following.is_told().await;
-            starting.finished(router);
-        });
-        let client_urls: Vec<String> = self.config.urls.advertise_client.iter().map(ToString::to_string).collect();
-        let mut clients = None;
-        let publishing = publish::publish(&member, &client_urls);
-        tokio::pin!(publishing);
-        let mut bound_clients = Some(bound_clients);
-        if self.config.raft.initial_election_tick_advance {
-            let (waiting, raft) = (member.clone(), self.config.raft.clone());
-            tokio::spawn(async move { election::advance(&waiting, raft).await });
-        }
-        let ended = loop {
-            tokio::select! {
-                biased;
-                ended = &mut driver => break driver_ended(ended),
-                Some(fault) = faults.recv() => break Err(Failure::Fault(fault)),
-                signal = self.told.ending() => break Ok(Ended::Signal(signal)),
-                () = &mut publishing, if clients.is_none() => {
-                    let sockets = bound_clients.take().unwrap_or_default();
-                    clients = Some(listeners::serve_clients(sockets, &member, metrics.clone(), self.config, &closed));
-                    self.ready(&metrics);
-                    if let Some(retention) = self.config.store.retention {
-                        tokio::spawn(auto_compact::run(member.clone(), retention));
-                    }
-                    if let Some(free_bytes) = self.config.store.defragment_free_bytes {
-                        tokio::spawn(first_defragment::run(member.clone(), free_bytes));
-                    }
-                    let deciding = member.clone();
-                    tokio::spawn(async move { publish::decide_versions(&deciding).await });
-                }
-            }
+impl Host<Lmdb> for Process<'_> {
+    type Signal = c_int;
+
+    /// On a thread of its own, which has a small runtime for the part's queues and pauses.
+    fn run_blocking(&mut self, name: &str, part: impl Future<Output = ()> + Send + 'static) -> std::io::Result<()> {
+        let run = || {
+            let runtime = Builder::new_current_thread().enable_time().build();
+            runtime.expect("without sockets it needs nothing of the system").block_on(part);
         };
-        if let Ok(Ended::Signal(_)) = &ended {
-            member.retire().await;
+        self.threads.push(std::thread::Builder::new().name(name.to_owned()).spawn(run)?);
+        Ok(())
+    }
+
+    async fn signal(&mut self) -> c_int {
+        self.told.ending().await
+    }
+
+    fn serve(&mut self, member: &ServerContext<Lmdb>) {
+        if let Clients::Bound(sockets) = std::mem::replace(&mut self.clients, Clients::Closed) {
+            let closed = self.closing_clients.subscribe();
+            let serving = listeners::serve_clients(sockets, member, self.metrics.clone(), self.config, &closed);
+            self.clients = Clients::Served(serving);
         }
-        // Nobody listens only if nothing was served yet.
-        let _ = closing.send(true);
-        // Watch streams are served as long as requests may wait, as etcd does.
-        if let Some(clients) = clients {
-            let _ = tokio::time::timeout(member.limits().timeout, clients.finished()).await;
-        }
-        // If it still leads, there is no heir, and the next leader may be its own next life.
-        member.remember_leases().await;
-        drop(stop);
-        let last = if driver.is_finished() { None } else { Some(driver.await) };
-        // The driver's last words are to be heard.
-        network.set_peers(&[]);
-        let _ = closing_peers.send(true);
-        peers.finished().await;
-        match last {
-            Some(last) if ended.is_ok() && !matches!(last, Ok(Ok(_))) => driver_ended(last),
-            _ => ended,
+        self.tell_ready();
+    }
+
+    async fn drain(&mut self) {
+        self.closing_clients.send_replace(true);
+        if let Clients::Served(serving) = std::mem::replace(&mut self.clients, Clients::Closed) {
+            serving.finished().await;
         }
     }
 
-    fn ready(&mut self, metrics: &Metrics) {
+    async fn disconnect(&mut self) {
+        self.network.set_peers(&[]);
+        self.closing_peers.send_replace(true);
+        // Nobody waits for them: who watches asks again.
+        self.monitors = None;
+        if let Some(peers) = self.peers.take() {
+            peers.finished().await;
+        }
+    }
+}
+
+impl Process<'_> {
+    /// Starts the threads that hash passwords: one for two processors. They give way to whoever serves requests.
+    fn hash_passwords(&mut self, member: &ServerContext<Lmdb>) -> std::io::Result<()> {
+        let threads = std::thread::available_parallelism().map_or(1, usize::from).div_ceil(2);
+        for _ in 0..threads {
+            let (passwords, driver) = (member.auth().passwords().clone(), member.driver().clone());
+            let working = async move {
+                priority::give_way();
+                passwords.work(driver.stopped()).await;
+            };
+            self.run_blocking("detcd-password", working)?;
+        }
+        Ok(())
+    }
+
+    fn tell_ready(&mut self) {
         let seconds = self.began.elapsed().as_secs_f64();
         self.counters.change(|journal| journal.on_ready(seconds));
-        metrics.ready(seconds);
-        let urls: Vec<&str> = self.config.urls.listen_client.iter().map(detcd_io::boot::url::Url::as_str).collect();
-        tracing::info!(urls = urls.join(","), "ready to serve client requests");
+        self.metrics.ready(seconds);
+        tracing::info!(urls = url::join(&self.config.urls.listen_client), "ready to serve client requests");
         tokio::spawn(async {
             if let Err(error) = systemd::ready().await {
                 tracing::warn!(%error, "failed to notify systemd for readiness");
@@ -401,36 +437,20 @@ impl Life<'_> {
     }
 }
 
-/// What the driver's end means to its member, if nobody told it to end.
-fn driver_ended(ended: Result<Result<driver::Ended, Fault>, tokio::task::JoinError>) -> Result<Ended, Failure> {
-    match ended {
-        Ok(Ok(driver::Ended::Removed)) => {
-            tracing::warn!("the data-dir used by this member must be removed");
-            Ok(Ended::Removed)
-        }
-        Ok(Ok(driver::Ended::Installing)) => Ok(Ended::Installing),
-        Ok(Ok(driver::Ended::Stopped)) => Err(Failure::Fault(Fault::Gone("the driver"))),
-        Ok(Err(fault)) => Err(Failure::Fault(fault)),
-        Err(error) => Err(Failure::Process(std::io::Error::other(error))),
-    }
-}
-
 /// What connects this member with others: the transport, what writes the stores that they send, and the driver's line.
-fn network(config: &Config, booted: &Booted<RealDisk, Lmdb>) -> (Network, SnapshotReceiver<RealDisk>, Peers) {
+fn network(
+    config: &Config,
+    booted: &Booted<RealDisk, Lmdb>,
+    dialer: &Dialer,
+) -> (Network, SnapshotReceiver<RealDisk>, Peers) {
     let (inbox, arrivals) = inbox();
     let directory = Directory::new(booted.metadata.cluster, booted.metadata.member);
-    let (spool, spooler) = spool(*booted.wal.disk(), &config.data.places.snap());
+    let (receiver, receiver_handle) = receiver(*booted.wal.disk(), &config.data.places.snap());
     let store = booted.store.clone();
     let members: Membership = Arc::new(move || membership::json(&store.membership()).into());
     let urls: Vec<String> = config.urls.advertise_peer.iter().map(ToString::to_string).collect();
-    let network = Network::new(directory.clone(), inbox, spooler, members, &urls);
+    let network = Network::new(directory.clone(), inbox, receiver_handle, members, (&urls, dialer.clone()));
     let first = booted.others.iter().map(|other| Peer { id: other.id, urls: other.peer_urls.clone() }).collect();
     let peers = Peers { transport: Arc::new(network.clone()), arrivals, directory, first };
-    (network, spool, peers)
-}
-
-/// A thread for a part that blocks. It has a small runtime of its own for the part's queues and pauses.
-fn thread(name: &str, part: impl Future<Output = ()> + Send + 'static) -> std::io::Result<JoinHandle<()>> {
-    let runtime = Builder::new_current_thread().enable_time().build()?;
-    std::thread::Builder::new().name(name.to_owned()).spawn(move || runtime.block_on(part))
+    (network, receiver, peers)
 }

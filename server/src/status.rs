@@ -4,9 +4,11 @@
 
 use detcd_core::raft::Refusal;
 use detcd_core::reply::Rejected;
-use detcd_core::watch;
+use detcd_core::watch::CreateError;
 use detcd_io::handle::ProposeError;
 use tonic::{Code, Status};
+
+use crate::watch::outbox::WatchRefusal;
 
 /// A refusal that no member shares with the others: this server's own.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -57,8 +59,14 @@ pub enum Refused {
     NoDowngrade,
     /// The action is none.
     UnknownMethod,
-    /// Authentication is on, and this member cannot check anybody.
-    AuthUnbuilt,
+    /// The key of somebody who waited for a lock is gone.
+    SessionExpired,
+    /// Whoever asks leads no more, or never did.
+    ElectionNotLeader,
+    /// Nobody leads.
+    ElectionNoLeader,
+    /// A leader's request without its key.
+    NoLeaderKey,
 }
 
 /// What a rejection says to a client.
@@ -67,7 +75,7 @@ pub const fn rejected(why: Rejected) -> (Code, &'static str) {
     use Code::{
         DataLoss, FailedPrecondition, InvalidArgument, NotFound, OutOfRange, PermissionDenied, ResourceExhausted,
     };
-    use Code::{Unauthenticated, Unimplemented};
+    use Code::{Unauthenticated, Unimplemented, Unknown};
     match why {
         Rejected::EmptyKey => (InvalidArgument, "etcdserver: key is not provided"),
         Rejected::KeyNotFound => (InvalidArgument, "etcdserver: key not found"),
@@ -104,6 +112,8 @@ pub const fn rejected(why: Rejected) -> (Code, &'static str) {
         Rejected::PermissionNotGranted => (FailedPrecondition, "etcdserver: permission is not granted to the role"),
         Rejected::AuthNotEnabled => (FailedPrecondition, "etcdserver: authentication is not enabled"),
         Rejected::AuthFailed => (InvalidArgument, "etcdserver: authentication failed, invalid user ID or password"),
+        Rejected::VerifyOnly => (Unknown, "auth: token signing attempted with verify-only key"),
+        Rejected::NoPasswordUser => (Unknown, "auth: authentication failed, password was given for no password user"),
         Rejected::InvalidAuthToken => (Unauthenticated, "etcdserver: invalid auth token"),
         Rejected::InvalidAuthManagement => (InvalidArgument, "etcdserver: invalid auth management"),
         Rejected::AuthOldRevision => (InvalidArgument, "etcdserver: revision of auth store is old"),
@@ -150,11 +160,10 @@ pub const fn refused(why: Refused) -> (Code, &'static str) {
         }
         Refused::NoDowngrade => (Code::FailedPrecondition, "etcdserver: no inflight downgrade job"),
         Refused::UnknownMethod => (Code::Unknown, "etcdserver: unknown method"),
-        // So that a client with several endpoints goes on to the next.
-        Refused::AuthUnbuilt => (
-            Code::Unavailable,
-            "authentication is enabled, which detcd cannot check yet: ask a member that runs etcd, or disable it there",
-        ),
+        Refused::SessionExpired => (Code::Unknown, "mutex: session is expired"),
+        Refused::ElectionNotLeader => (Code::Unknown, "election: not leader"),
+        Refused::ElectionNoLeader => (Code::Unknown, "election: no leader"),
+        Refused::NoLeaderKey => (Code::Unknown, "\"leader\" field must be provided"),
     }
 }
 
@@ -178,11 +187,21 @@ pub const fn unanswered(why: ProposeError) -> (Code, &'static str) {
 
 /// Why a watcher was not created: the reason in an answer, not a status.
 #[must_use]
-pub const fn watch_refused(why: watch::CreateError) -> &'static str {
+pub fn watch_refused(why: WatchRefusal) -> String {
     match why {
-        watch::CreateError::NegativeStart => rejected(Rejected::Compacted).1,
-        watch::CreateError::EmptyRange => "mvcc: watcher range is empty",
-        watch::CreateError::DuplicateId => "mvcc: duplicate watch ID provided on the WatchStream",
+        WatchRefusal::Invalid(CreateError::NegativeStart) => rejected(Rejected::Compacted).1.to_owned(),
+        WatchRefusal::Invalid(CreateError::EmptyRange) => "mvcc: watcher range is empty".to_owned(),
+        WatchRefusal::Invalid(CreateError::DuplicateId) => {
+            "mvcc: duplicate watch ID provided on the WatchStream".to_owned()
+        }
+        WatchRefusal::Denied(why) => {
+            // As Go's library writes a status. What etcd has no words for here is a lack of rights.
+            let (code, text) = match why {
+                Rejected::InvalidAuthToken | Rejected::AuthOldRevision | Rejected::UserEmpty => rejected(why),
+                _ => rejected(Rejected::PermissionDenied),
+            };
+            format!("rpc error: code = {code:?} desc = {text}")
+        }
     }
 }
 

@@ -36,7 +36,7 @@ fn bytes(status: &str, name: &str) -> u64 {
 
 /// Where Raft stands. A leader tells how far its members are: here, itself.
 fn raft<B: Backend>(member: &ServerContext<B>) -> String {
-    let gauges = member.asker().gauges();
+    let gauges = member.driver().gauges();
     let (id, leader) = (member.identity().member, gauges.leader().map_or(0, |leader| leader.0));
     let last = gauges.last().0;
     let progress = if gauges.leads() {

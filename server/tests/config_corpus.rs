@@ -7,23 +7,13 @@ use std::path::Path;
 use detcd_server::config::Request;
 use detcd_server::config::fuzz::ask;
 use detcd_server::flags::table::{FLAGS, Flag, Kind, Support};
+use detcd_tests::seeds::seeds;
 use proptest::prelude::*;
-
-fn seeds() -> Vec<(String, Vec<u8>)> {
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/seeds/config");
-    let mut seeds: Vec<(String, Vec<u8>)> = fs::read_dir(directory)
-        .unwrap()
-        .map(|entry| entry.unwrap().path())
-        .map(|path| (path.file_name().unwrap().to_string_lossy().into_owned(), fs::read(&path).unwrap()))
-        .collect();
-    seeds.sort();
-    seeds
-}
 
 #[test]
 fn the_corpus_keeps_every_promise_and_gets_everywhere() {
     let mut told = Vec::new();
-    for (name, bytes) in seeds() {
+    for (name, bytes) in seeds("config") {
         told.push(match ask(&bytes).result {
             Ok(Request::Start(config)) => format!("{name}: starts {}", config.asked.name),
             Ok(request) => format!("{name}: {request:?}"),
@@ -122,7 +112,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
     #[test]
     fn lines_of_the_corpus_in_any_mixture_end_well(picks in prop::collection::vec((any::<u16>(), any::<u16>(), any::<u8>()), 1..12)) {
-        let seeds = seeds();
+        let seeds = seeds("config");
         let lines: Vec<&[u8]> = seeds.iter().flat_map(|(_, bytes)| bytes.split(|byte| *byte == b'\n')).collect();
         let mut input = Vec::new();
         for (pick, place, byte) in picks {

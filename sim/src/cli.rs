@@ -27,13 +27,13 @@ pub(crate) struct Arguments {
 /// A word, what stands behind it, and what it means.
 const WORDS: [(&str, &str, &str); 18] = [
     ("--kind", "KIND", "engine: a member below gRPC, the fastest; server: a whole server (the default);"),
-    ("", "", "cluster: several members; services: several whole servers"),
+    ("", "", "cluster: several members; services: several whole servers; users: with authentication"),
     ("--engine", "", "the same as --kind engine"),
     ("--seed", "S", "the first seed (1)"),
     ("--count", "N", "how many seeds from there on (1); of a hunt, at most (2000)"),
     ("--jobs", "J", "how many runs at a time (1)"),
     ("--check-determinism", "", "plays the first run, and then one of twenty, twice: both must be the same"),
-    ("--less", "WORDS", "takes something away from what the seeds draw: crashes,clients=2,trouble=12"),
+    ("--overrides", "WORDS", "takes something away from what the seeds draw: crashes,clients=2,trouble=12"),
     ("--trace", "", "prints everything that happens"),
     ("--report", "", "draws every run: target/sim/<kind>-<seed>.html"),
     ("--history", "DIRECTORY", "writes what clients saw, as JSON lines (docs/format/history.md)"),
@@ -77,7 +77,7 @@ pub(crate) fn parse(words: &[String]) -> Result<Arguments, String> {
         check_determinism: false,
         scoreboard: None,
         ledger: None,
-        subject: Subject { kind: Kind::Server, less: Overrides::nothing(), mutant: None, commit: String::new() },
+        subject: Subject { kind: Kind::Server, overrides: Overrides::nothing(), mutant: None, commit: String::new() },
         wanted: Wanted::default(),
     };
     let mut words = words.iter();
@@ -94,7 +94,8 @@ pub(crate) fn parse(words: &[String]) -> Result<Arguments, String> {
             "--scoreboard" => asked.scoreboard = Some(PathBuf::from(value()?)),
             "--ledger" => asked.ledger = Some(PathBuf::from(value()?)),
             "--commit" => value()?.clone_into(&mut asked.subject.commit),
-            "--less" => asked.subject.less = Overrides::parse(value()?)?,
+            // The name of earlier releases.
+            "--overrides" | "--less" => asked.subject.overrides = Overrides::parse(value()?)?,
             "--report" => asked.wanted.report = true,
             "--history" => asked.wanted.history = Some(PathBuf::from(value()?)),
             "--only-broken" => asked.wanted.only_broken = true,
@@ -102,7 +103,7 @@ pub(crate) fn parse(words: &[String]) -> Result<Arguments, String> {
             "--kind" => {
                 let word = value()?;
                 asked.subject.kind = Kind::parse(word)
-                    .ok_or_else(|| format!("no kind {word:?}: engine, server, cluster or services"))?;
+                    .ok_or_else(|| format!("no kind {word:?}: engine, server, cluster, services or users"))?;
             }
             _ => return Err(format!("unknown word {word:?}")),
         }
@@ -154,13 +155,13 @@ impl Arguments {
 
     /// The ledger says of which code and which seeds, and of nothing else.
     fn is_for_the_ledger(&self) -> Result<(), String> {
-        let Subject { less, mutant, commit, .. } = &self.subject;
+        let Subject { overrides, mutant, commit, .. } = &self.subject;
         let why = if self.scoreboard.is_some() {
             "--scoreboard: a hunt is no campaign"
         } else if mutant.is_some() {
             "--mutant: what has a bug put into it says nothing of the product"
-        } else if !less.is_nothing() {
-            "--less: its seeds are not what the ledger's reader would repeat"
+        } else if !overrides.is_nothing() {
+            "--overrides: its seeds are not what the ledger's reader would repeat"
         } else if commit.is_empty() {
             "it needs --commit, since nobody knows otherwise what ran"
         } else {
@@ -171,11 +172,14 @@ impl Arguments {
 
     /// A hunt writes the table of its kind, of bugs that this kind hunts, and takes runs as their seeds draw them.
     fn is_a_hunt(&self) -> Result<(), String> {
-        let Subject { kind, less, mutant, .. } = &self.subject;
-        if !matches!(kind, Kind::Engine | Kind::Cluster) {
-            return Err(format!("--scoreboard: there is no table of {} runs, only of engine and cluster", kind.word()));
+        let Subject { kind, overrides, mutant, .. } = &self.subject;
+        if !matches!(kind, Kind::Engine | Kind::Cluster | Kind::Users) {
+            return Err(format!(
+                "--scoreboard: there is no table of {} runs, only of engine, cluster and users",
+                kind.word()
+            ));
         }
-        let is_plain = less.is_nothing() && self.wanted == Wanted::default() && self.lines == Lines::Forget;
+        let is_plain = overrides.is_nothing() && self.wanted == Wanted::default() && self.lines == Lines::Forget;
         if !is_plain || self.check_determinism {
             return Err("--scoreboard goes with --kind, --seed, --count, --jobs, --mutant and --commit only".to_owned());
         }
@@ -211,7 +215,7 @@ mod tests {
     #[test]
     fn the_ledger_takes_whole_seeds_of_a_named_commit() {
         assert!(asked("--kind engine --count 9 --ledger f --commit abc --check-determinism").is_ok());
-        assert!(refusal("--ledger f --commit abc --less trouble=2").contains("--less"));
+        assert!(refusal("--ledger f --commit abc --less trouble=2").contains("--overrides"));
         assert!(refusal("--ledger f").contains("--commit"));
         assert!(refusal("--ledger f --commit abc --kind engine --scoreboard g").contains("--scoreboard"));
         if let Some(name) = mutants::names(None).first() {
@@ -239,7 +243,7 @@ mod tests {
     fn only_kinds_with_a_table_hunt() {
         for kind in ["server", "services"] {
             let why = refusal(&format!("--kind {kind} --scoreboard f"));
-            assert!(why.contains("engine and cluster"), "{why}");
+            assert!(why.contains("engine, cluster and users"), "{why}");
         }
     }
 

@@ -23,7 +23,7 @@ pub struct Subject {
     /// What kind.
     pub kind: Kind,
     /// What is taken away from what their seeds draw.
-    pub less: Overrides,
+    pub overrides: Overrides,
     /// The bug in them, if somebody put one there, and its name.
     pub mutant: Option<(Mutant, String)>,
     /// Which code.
@@ -57,7 +57,7 @@ impl Subject {
     /// # Errors
     /// A file cannot be written.
     pub fn play(&self, seed: u64, lines: Lines, wanted: &Wanted) -> io::Result<(Verdict, Vec<String>)> {
-        let options = self.less.of(self.kind, seed);
+        let options = self.overrides.of(self.kind, seed);
         let (film, recorder) = (Timeline::default(), Recorder::default());
         let trace = if wanted.report { Trace::filmed(film.clone()) } else { Trace::new(lines) };
         let verdict = run_into(&options, self.mutant(), &trace, &recorder);
@@ -67,7 +67,7 @@ impl Subject {
             let history = recorder.history();
             let source = Source {
                 options: &options,
-                less: &self.less,
+                overrides: &self.overrides,
                 seed,
                 mutant: self.mutant.as_ref().map(|(_, name)| name.as_str()),
                 commit: &self.commit,
@@ -93,9 +93,10 @@ impl Subject {
     /// The line that repeats a seed's run.
     #[must_use]
     pub fn command(&self, seed: u64) -> String {
-        let less = if self.less.is_nothing() { String::new() } else { format!(" LESS={}", self.less) };
+        let overrides =
+            if self.overrides.is_nothing() { String::new() } else { format!(" OVERRIDES={}", self.overrides) };
         let mutant = self.mutant.as_ref().map_or_else(String::new, |(_, name)| format!(" MUTANT={name}"));
-        format!("make sim KIND={} SEED={seed} N=1{less}{mutant}", self.kind.word())
+        format!("make sim KIND={} SEED={seed} N=1{overrides}{mutant}", self.kind.word())
     }
 
     /// The line that repeats a failure: some show only in a run that is played twice.
@@ -114,18 +115,18 @@ impl Subject {
             // Each of the two plays by itself may keep every promise: there is nothing to shrink and nothing to draw.
             return Ok(vec![format!("  compare: {} TRACE=1 prints both plays", self.repeat(seed, violation))]);
         }
-        if !self.less.is_nothing() {
+        if !self.overrides.is_nothing() {
             return if made.report { Ok(Vec::new()) } else { self.draw(seed) };
         }
         let broken = Broken {
             kind: self.kind,
             seed,
-            less: self.less.clone(),
+            overrides: self.overrides.clone(),
             mutant: self.mutant(),
             violation: violation.clone(),
         };
         let Shrunk { broken, attempts, seconds } = quietly(|| shrink(&broken));
-        let smaller = Self { less: broken.less, ..self.clone() };
+        let smaller = Self { overrides: broken.overrides, ..self.clone() };
         let command = smaller.command(seed);
         let lines = vec![
             format!("SHRUNK seed {seed} in {attempts} runs of {seconds} virtual seconds: {}", broken.violation),

@@ -8,10 +8,10 @@ use madsim::time::Instant;
 use crate::check::Violation;
 use crate::corruption::CorruptionScope;
 use crate::machine::{At, Crash, CrashPoint, Failing, Machine, Side};
-use crate::options::{Faults, chance, pick};
+use crate::options::{Faults, chance, dice_of, pick};
 use crate::pauses::{AGAIN, Pauses};
 use crate::timeline::TraceEvent;
-use crate::world::{World, log_dir};
+use crate::world::World;
 
 /// The longest chosen distance, in calls, from a decision to crash to the crash.
 const CRASH_CALLS_MAX: u64 = 60;
@@ -49,10 +49,10 @@ impl FaultSchedule {
     pub(crate) fn new(faults: Faults, seed: u64, seconds: u64, world: &World) -> Self {
         let mut troubles = Self {
             machine: world.machine().clone(),
-            dice: Entropy::seeded(seed ^ 0x7472_6f75_626c),
-            dice_of_stores: Entropy::seeded(seed ^ 0x7374_6f72_6573),
-            dice_of_rot: Entropy::seeded(seed ^ 0x726f_7400),
-            dice_of_failures: Entropy::seeded(seed ^ 0x6661_696c_7300),
+            dice: dice_of(seed, "troubl"),
+            dice_of_stores: dice_of(seed, "stores"),
+            dice_of_rot: dice_of(seed, "rot\0"),
+            dice_of_failures: dice_of(seed, "fails\0"),
             end: Instant::now() + Duration::from_secs(seconds),
             next: Moments { restart: Some(Instant::now()), ..Moments::default() },
             pauses: Pauses::new(seed, &faults, world.leases.clone()),
@@ -128,7 +128,7 @@ impl FaultSchedule {
     fn let_rot(&mut self, world: &World) {
         if chance(&mut self.dice_of_rot, self.faults.rot) {
             let atlas = if world.place().is_some() { CorruptionScope::OfSeveral } else { CorruptionScope::Alone };
-            self.machine.rot(&log_dir(&world.options.member), atlas, &mut self.dice_of_rot);
+            self.machine.rot(world.log_dir(), atlas, &mut self.dice_of_rot);
         }
     }
 
@@ -164,8 +164,8 @@ impl FaultSchedule {
         if is_due(self.next.aftershock) {
             self.next.aftershock = None;
             // The worst of the kinds that this run has.
-            let worst = if faults.crashes.contains(&Crash::PowerCut) { Crash::PowerCut } else { Crash::Kill };
-            self.machine.crash(worst);
+            let worst = [Crash::PowerCut, Crash::Kill].into_iter().find(|crash| faults.crashes.contains(crash));
+            self.machine.crash(worst.unwrap_or(Crash::Stop));
         }
         if is_due(self.next.sync) {
             self.note("syncs will fail");

@@ -85,7 +85,7 @@ impl Gauges {
         fullest.recent_bytes = fullest.recent_bytes.max(recent);
         fullest.outbox_bytes = fullest.outbox_bytes.max(counts.fullest_bytes.load(Ordering::Relaxed));
         fullest.outbox_messages = fullest.outbox_messages.max(counts.fullest_messages.load(Ordering::Relaxed));
-        fullest.reply_bytes_left = member.room().held_bytes();
+        fullest.reply_bytes_left = member.reply_budget().held_bytes();
     }
 
     fn lock(&self) -> MutexGuard<'_, Fullest> {

@@ -57,7 +57,7 @@ fn first_line(head: &Head<'_>, history: &History) -> String {
         .with("version", "1")
         .with("kind", &text(subject.kind.word()))
         .with("seed", &seed.to_string())
-        .with("less", &text(&subject.less.to_string()))
+        .with("less", &text(&subject.overrides.to_string()))
         .with("mutant", &text(mutant))
         .with("commit", &text(&subject.commit))
         .with("members", &options.cluster.members.to_string());

@@ -20,7 +20,7 @@ use madsim::runtime::Handle;
 use crate::check::{Promise, Violation};
 use crate::disk::SimDisk;
 use crate::machine::{Crash, CrashPoint, Machine};
-use crate::record::{Lines, Trace};
+use crate::record::{Lines, Recorder, Trace};
 use crate::run::on_thread;
 use crate::store::{SimBackend, Tables};
 use crate::world::DATA_DIR;
@@ -51,7 +51,7 @@ pub fn play(files: &Files, point: Option<CrashPoint>, seed: u64) -> Result<Impor
 
 async fn acts(files: &Files, point: Option<CrashPoint>, seed: u64) -> Result<Imported, Violation> {
     let broken = |what: String| Violation::new(Promise::Durability, what);
-    let machine = Machine::new(seed, seed, Trace::new(Lines::Forget));
+    let machine = Machine::new(seed, seed, Trace::new(Lines::Forget), Recorder::default());
     for (path, bytes) in files {
         machine.look().image.place(&Path::new(DATA_DIR).join(path), bytes);
     }
@@ -115,8 +115,6 @@ fn asked() -> Start {
         raft: Config::new(MemberId(0)),
         leases: LeaseSettings::new(Duration::from_millis(100), 10),
         gathered_rows_max: IndexLoader::ROWS_MAX,
-        #[cfg(mutants)]
-        mutant: None,
     }
 }
 

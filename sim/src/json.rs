@@ -2,23 +2,12 @@
 
 use std::fmt::Write as _;
 
+use detcd_io::codec::json::go_json;
+
 /// A text. No `<` is left in it, so that it may stand in a page.
 #[must_use]
 pub(crate) fn text(plain: &str) -> String {
-    let mut quoted = String::with_capacity(plain.len() + 2);
-    quoted.push('"');
-    for letter in plain.chars() {
-        match letter {
-            '"' => quoted.push_str("\\\""),
-            '\\' => quoted.push_str("\\\\"),
-            '<' | '\u{0}'..='\u{1f}' | '\u{7f}'..='\u{9f}' | '\u{2028}' | '\u{2029}' => {
-                let _ = write!(quoted, "\\u{:04x}", u32::from(letter));
-            }
-            letter => quoted.push(letter),
-        }
-    }
-    quoted.push('"');
-    quoted
+    go_json(plain)
 }
 
 /// A list.

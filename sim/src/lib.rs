@@ -7,7 +7,7 @@
 //! Needs `--cfg madsim`, under which `tokio` and `tonic` are their simulated twins; without it this package is an empty library.
 //!
 //! Reading order: [`options`] (a run from a seed), [`machine`] (numbered calls, crashes, faults), [`disk`] and [`store`] (what a power cut leaves),
-//! [`world`] (a member and who looks after it), `life` (the second composition root), [`cluster`] (several members), `orders` (what an operator does with its machine), [`read_gate`] (slow readers), [`local_client`] (runs without a network), [`gauges`] (how full things are), [`clients`], [`record`] (history and trace), [`leases`] (with time), [`check`] (the promises), [`run`], [`overrides`] and [`shrink`] (smaller runs), [`timeline`], `summary` and [`report`] (a run as a page), [`history`] (a run as a file), [`failures`], [`sweep`], [`mutants`], `cli` (the command line), `ledger`, [`command`].
+//! [`world`] (a member and who looks after it), `life` (the member's process), [`cluster`] (several members), `orders` (what an operator does with its machine), [`users`] (who may do what), [`read_gate`] (slow readers), [`local_client`] (runs without a network), [`gauges`] (how full things are), [`clients`], [`record`] (history and trace), [`leases`] (with time), [`check`] (the promises), [`run`], [`overrides`] and [`shrink`] (smaller runs), [`timeline`], `summary` and [`report`] (a run as a page), [`history`] (a run as a file), [`failures`], [`sweep`], [`mutants`], `cli` (the command line), `ledger`, [`command`].
 
 #[cfg(madsim)]
 pub mod check;
@@ -77,5 +77,7 @@ pub(crate) mod summary;
 pub mod sweep;
 #[cfg(madsim)]
 pub mod timeline;
+#[cfg(madsim)]
+pub mod users;
 #[cfg(madsim)]
 pub mod world;

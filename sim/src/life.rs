@@ -1,37 +1,43 @@
-//! One life of a member, from its boot to its end: the second composition root.
+//! One life of a member, from its boot to its end. After the boot it is the binary's ([`life::live`]), in another [`Host`].
 
+use std::any::Any;
+use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
-use detcd_io::boot::execute::{BootError, Booted, Start, boot};
-use detcd_io::boot::inspect::DataDirLock;
-use detcd_io::driver::{Ended, Peers};
+use detcd_io::boot::execute::{BootError, Start, boot};
+use detcd_io::driver::Peers;
 use detcd_io::entropy::Entropy;
 use detcd_io::fault::Fault;
-use detcd_io::peer::snapshot_receiver::spool;
+use detcd_io::peer::snapshot_receiver::receiver;
+use detcd_proto::etcdserverpb::auth_server::AuthServer;
 use detcd_proto::etcdserverpb::cluster_server::ClusterServer;
 use detcd_proto::etcdserverpb::kv_server::KvServer;
 use detcd_proto::etcdserverpb::lease_server::LeaseServer;
 use detcd_proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use detcd_proto::etcdserverpb::watch_server::WatchServer;
+use detcd_proto::v3lockpb::lock_server::LockServer;
 use detcd_server::cluster::forward::{MemberClient, NoMembers};
-use detcd_server::cluster::publish;
-use detcd_server::compose::{Assembled, SnapshotWorkers, assemble};
+use detcd_server::compose::{Surroundings, assemble};
 use detcd_server::config::Config;
 use detcd_server::context::ServerContext;
+use detcd_server::grpc::auth::AuthService;
 use detcd_server::grpc::cluster::ClusterService;
 use detcd_server::grpc::kv::KvService;
 use detcd_server::grpc::lease::LeaseService;
+use detcd_server::grpc::lock::LockService;
 use detcd_server::grpc::maintenance::MaintenanceService;
 use detcd_server::grpc::watch::WatchService;
-use detcd_server::maintenance::auto_compact;
+use detcd_server::life::{self, Ended, Failure, Host};
 use madsim::runtime::NodeHandle;
 use madsim::task::JoinHandle;
 use tokio::sync::{mpsc, oneshot};
+use tonic::transport::server::Router;
 
 use crate::clients::link::Endpoints;
 use crate::cluster::node_config::NodeConfig;
-use crate::disk::{SimDisk, SimFile};
+use crate::disk::SimDisk;
 use crate::gauges::Gauges;
 use crate::local_client::Services;
 use crate::machine::Life;
@@ -40,6 +46,9 @@ use crate::options::Kind;
 use crate::read_gate::{GatedWatch, ReadGates};
 use crate::store::SimBackend;
 use crate::world::address;
+
+/// The time between two looks at whether clients are still served.
+const LOOK: Duration = Duration::from_millis(10);
 
 /// What a member tells whoever started it.
 #[derive(Debug)]
@@ -78,83 +87,105 @@ pub(crate) struct Running {
     pub(crate) wall_millis: u64,
     pub(crate) given: Given,
     pub(crate) node: NodeHandle,
-    pub(crate) stopped: oneshot::Receiver<()>,
     pub(crate) tell: mpsc::UnboundedSender<News>,
 }
 
-/// The services that clients see.
-fn router(member: &ServerContext<SimBackend>, gates: &ReadGates) -> tonic::transport::server::Router {
-    let mut server = tonic::transport::Server::builder();
-    let router = server.add_service(KvServer::new(KvService::new(member.clone())));
-    let router = router.add_service(LeaseServer::new(LeaseService::new(member.clone())));
-    let router = router.add_service(ClusterServer::new(ClusterService::new(member.clone())));
-    let router = router.add_service(MaintenanceServer::new(MaintenanceService::new(member.clone())));
-    let watch = GatedWatch::new(WatchService::new(member.clone()), gates.clone());
-    router.add_service(WatchServer::new(watch))
+/// What is around a member here: its parts are tasks of its node, and its clients are in the same process.
+struct Process {
+    life: Life,
+    given: Given,
+    node: NodeHandle,
+    stopped: oneshot::Receiver<()>,
+    tell: mpsc::UnboundedSender<News>,
+    /// Dropped, it lets no more clients in; and who serves them.
+    clients: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
 }
 
-/// Serves clients until `closed`.
+impl Host<SimBackend> for Process {
+    type Signal = ();
+
+    fn run_blocking(&mut self, _name: &str, part: impl Future<Output = ()> + Send + 'static) -> io::Result<()> {
+        drop(tokio::spawn(part));
+        Ok(())
+    }
+
+    async fn signal(&mut self) {
+        let _ = (&mut self.stopped).await;
+    }
+
+    fn serve(&mut self, member: &ServerContext<SimBackend>) {
+        if self.clients.is_none() {
+            self.open(member);
+        }
+        let _ = self.tell.send(News::Ready);
+    }
+
+    async fn drain(&mut self) {
+        self.life.begin_end();
+        if let Some((closing, serving)) = self.clients.take() {
+            drop(closing);
+            serving.await.expect("a panic ends the run");
+        }
+    }
+
+    /// What was sent is on its way, and the network goes on without the member.
+    async fn disconnect(&mut self) {}
+}
+
+impl Process {
+    fn open(&mut self, member: &ServerContext<SimBackend>) {
+        let (closing, closed) = oneshot::channel();
+        let serving = tokio::spawn(serve(self.given.clone(), member.clone(), self.node.clone(), closed));
+        self.clients = Some((closing, serving));
+    }
+}
+
+/// Serves clients until `closed`, and those who came before that to their end.
 async fn serve(given: Given, member: ServerContext<SimBackend>, node: NodeHandle, closed: oneshot::Receiver<()>) {
     let Given { kind, ways, seat, .. } = given;
     let closed = async move { drop(closed.await) };
     if kind.has_network() {
         let address = address(seat.map_or(0, |seat| seat.place));
-        let served = router(&member, &ways.gates).serve_with_shutdown(address, closed).await;
-        served.expect("nobody else has the address");
+        let (router, served) = router(&member, &ways.gates);
+        router.serve_with_shutdown(address, closed).await.expect("nobody else has the address");
+        while served.iter().any(|service| service.strong_count() > 0) {
+            tokio::time::sleep(LOOK).await;
+        }
     } else {
         ways.door.open(Services::new(&member), node);
         closed.await;
-        ways.door.close();
+        ways.door.drain().await;
     }
 }
 
-/// The parts of a member that end in order.
-struct Parts {
-    driver: JoinHandle<Result<Ended, Fault>>,
-    others: Vec<JoinHandle<()>>,
-    stop: oneshot::Sender<()>,
-    faults: mpsc::Receiver<Fault>,
-    claim: DataDirLock<SimFile>,
-}
-
-/// Puts a member together and sets its parts going.
-fn assemble_on(
-    life: &Life,
-    booted: Booted<SimDisk, SimBackend>,
-    config: &Config,
-    ((seed, wall_millis), given, node): ((u64, u64), &Given, &NodeHandle),
-) -> (ServerContext<SimBackend>, Parts) {
-    let (spool, spooler) = spool(SimDisk::new(life.clone()), &config.data.places.snap());
-    let line: (Peers, Arc<dyn MemberClient>) = match &given.seat {
-        None => (Peers::alone(booted.metadata.cluster, booted.metadata.member), Arc::new(NoMembers)),
-        Some(seat) => seat.line(booted.metadata, spooler, &booted.others),
-    };
-    let assembled = assemble(booted, config, Entropy::seeded(seed), wall_millis, line);
-    let Assembled { driver, writer, committer, carriers: SnapshotWorkers { copier, installer, shipper }, .. } =
-        assembled;
-    let Assembled { sweeper, fanout, keeper, member, stop, faults, claim, .. } = assembled;
-    let others = [
-        tokio::spawn(writer.run()),
-        tokio::spawn(committer.run()),
-        tokio::spawn(sweeper.run()),
-        tokio::spawn(keeper.run()),
+/// The services that clients see. Each is held by the requests that it answers.
+fn router(member: &ServerContext<SimBackend>, gates: &ReadGates) -> (Router, [Weak<dyn Any + Send + Sync>; 7]) {
+    let auth = Arc::new(AuthService::new(member.clone()));
+    let kv = Arc::new(KvService::new(member.clone()));
+    let lease = Arc::new(LeaseService::new(member.clone()));
+    let cluster = Arc::new(ClusterService::new(member.clone()));
+    let maintenance = Arc::new(MaintenanceService::new(member.clone()));
+    let watch = Arc::new(WatchService::new(member.clone()));
+    let lock = Arc::new(LockService::new(member.clone()));
+    let served: [Weak<dyn Any + Send + Sync>; 7] = [
+        Arc::<AuthService<_>>::downgrade(&auth),
+        Arc::<KvService<_>>::downgrade(&kv),
+        Arc::<LeaseService<_>>::downgrade(&lease),
+        Arc::<ClusterService<_>>::downgrade(&cluster),
+        Arc::<MaintenanceService<_>>::downgrade(&maintenance),
+        Arc::<WatchService<_>>::downgrade(&watch),
+        Arc::<LockService<_>>::downgrade(&lock),
     ];
-    drop((tokio::spawn(fanout.run()), tokio::spawn(copier.run()), tokio::spawn(shipper.run())));
-    drop((tokio::spawn(installer.run()), tokio::spawn(spool.run())));
-    let driver = match &given.seat {
-        None => {
-            drop(tokio::spawn(given.gauges.clone().watch(member.clone())));
-            driver.with_probe(Arc::new(given.gauges.clone()))
-        }
-        Some(seat) => seat.take(driver, &member, node),
-    };
-    let parts = Parts { driver: tokio::spawn(driver.run()), others: others.into(), stop, faults, claim };
-    (member, parts)
+    let router = tonic::transport::Server::builder().add_service(KvServer::from_arc(kv));
+    let router = router.add_service(LeaseServer::from_arc(lease)).add_service(ClusterServer::from_arc(cluster));
+    let router = router.add_service(MaintenanceServer::from_arc(maintenance)).add_service(AuthServer::from_arc(auth));
+    let router = router.add_service(LockServer::from_arc(lock));
+    (router.add_service(WatchServer::new(GatedWatch::new(watch, gates.clone()))), served)
 }
 
-/// One life of the member, as the binary lives it: boot, run the parts, publish, serve, end in order.
+/// One life of the member: boot, and then what the binary does, too.
 pub(crate) async fn live(life: Life, start: Start, config: Config, running: Running) -> News {
-    let Running { seed, wall_millis, given, node, mut stopped, tell } = running;
+    let Running { seed, wall_millis, given, node, tell } = running;
     let disk = SimDisk::new(life.clone());
     let opening = |directory: PathBuf| crate::mutants::open(life.clone(), directory, given.mutant);
     let booted = match boot(&disk, &start, opening).await {
@@ -163,59 +194,36 @@ pub(crate) async fn live(life: Life, start: Start, config: Config, running: Runn
         Err(error) => return News::Refused(error),
     };
     life.peek().mend();
-    let (member, mut parts) = assemble_on(&life, booted, &config, ((seed, wall_millis), &given, &node));
-    let urls: Vec<String> = config.urls.advertise_client.iter().map(ToString::to_string).collect();
-    let (closing, closed) = oneshot::channel::<()>();
-    let mut closed = Some(closed);
-    let serving_until = |closed: oneshot::Receiver<()>| serve(given.clone(), member.clone(), node.clone(), closed);
-    let mut serving = None;
-    if crate::mutants::serves_before_replay(given.mutant) {
-        serving = closed.take().map(|closed| tokio::spawn(serving_until(closed)));
-    }
-    let publishing = publish::publish(&member, &urls);
-    tokio::pin!(publishing);
-    let mut is_published = false;
-    let ended = loop {
-        tokio::select! {
-            biased;
-            ended = &mut parts.driver => break Some(ended),
-            Some(fault) = parts.faults.recv() => return News::Faulted(fault),
-            _ = &mut stopped => break None,
-            () = &mut publishing, if !is_published => {
-                is_published = true;
-                if let Some(closed) = closed.take() {
-                    serving = Some(tokio::spawn(serving_until(closed)));
-                }
-                let _ = tell.send(News::Ready);
-                if let Some(retention) = config.store.retention {
-                    tokio::spawn(auto_compact::run(member.clone(), retention));
-                }
-                let deciding = member.clone();
-                tokio::spawn(async move { publish::decide_versions(&deciding).await });
-            }
-        }
+    let (receiver, receiver_handle) = receiver(disk, &config.data.places.snap());
+    let (peers, forward): (Peers, Arc<dyn MemberClient>) = match &given.seat {
+        None => (Peers::alone(booted.metadata.cluster, booted.metadata.member), Arc::new(NoMembers)),
+        Some(seat) => seat.line(booted.metadata, receiver_handle, &booted.others),
     };
-    drop(closing);
-    if let Some(serving) = serving {
-        let _ = serving.await;
-    }
-    let ended = match ended {
-        Some(ended) => ended,
+    let surroundings = Surroundings { entropy: Entropy::seeded(seed), wall_millis, peers, forward };
+    let mut parts = assemble(booted, &config, surroundings);
+    parts.driver = match &given.seat {
         None => {
-            member.remember_leases().await;
-            drop(parts.stop);
-            parts.driver.await
+            drop(tokio::spawn(given.gauges.clone().watch(parts.member.clone())));
+            parts.driver.with_probe(Arc::new(given.gauges.clone()))
         }
+        Some(seat) => seat.take(parts.driver, &parts.member, &node),
     };
-    let news = match ended.expect("a panic ends the run") {
-        Ok(Ended::Installing) => News::Installing,
-        Ok(Ended::Stopped) => News::Stopped,
-        Ok(Ended::Removed) => News::Removed,
-        Err(fault) => return News::Faulted(fault),
-    };
-    for part in parts.others {
-        let _ = part.await;
+    if given.kind.has_users() {
+        let (passwords, driver) = (parts.member.auth().passwords().clone(), parts.member.driver().clone());
+        drop(tokio::spawn(async move { passwords.work(driver.stopped()).await }));
     }
-    drop(parts.claim);
-    news
+    let serves_early = crate::mutants::serves_before_replay(given.mutant);
+    let stopped = life.hear_signals();
+    let mut process = Process { life, given, node, stopped, tell, clients: None };
+    if serves_early {
+        process.open(&parts.member);
+    }
+    match life::live(parts, receiver, &config, &mut process).await {
+        Ok(Ended::Signal(())) => News::Stopped,
+        Ok(Ended::Removed) => News::Removed,
+        Ok(Ended::Installing) => News::Installing,
+        Err(Failure::Fault(fault)) => News::Faulted(fault),
+        Err(Failure::Inconsistent(why)) => panic!("a member would not start: {why}"),
+        Err(Failure::Process(error)) => panic!("a process without threads and sockets failed: {error}"),
+    }
 }

@@ -5,12 +5,15 @@
 
 use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use detcd_proto::etcdserverpb as pb;
 use detcd_server::context::ServerContext;
+use detcd_server::grpc::auth::AuthService;
 use detcd_server::grpc::cluster::ClusterService;
 use detcd_server::grpc::kv::KvService;
 use detcd_server::grpc::lease::LeaseService;
+use detcd_server::grpc::lock::LockService;
 use detcd_server::grpc::maintenance::MaintenanceService;
 use detcd_server::grpc::watch::WatchService;
 use madsim::runtime::NodeHandle;
@@ -23,12 +26,19 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::store::SimBackend;
 
-/// What a member answers with.
+/// The time between two looks at whether somebody is still served.
+const LOOK: Duration = Duration::from_millis(10);
+
+/// What a member answers with. Whoever is served holds it.
 pub struct Services {
+    /// Users and roles.
+    pub auth: AuthService<SimBackend>,
     /// Keys.
     pub kv: KvService<SimBackend>,
     /// Leases.
     pub lease: LeaseService<SimBackend>,
+    /// Locks.
+    pub lock: LockService<SimBackend>,
     /// Members.
     pub cluster: ClusterService<SimBackend>,
     /// The rest.
@@ -41,8 +51,10 @@ impl Services {
     #[must_use]
     pub fn new(member: &ServerContext<SimBackend>) -> Self {
         Self {
+            auth: AuthService::new(member.clone()),
             kv: KvService::new(member.clone()),
             lease: LeaseService::new(member.clone()),
+            lock: LockService::new(member.clone()),
             cluster: ClusterService::new(member.clone()),
             maintenance: MaintenanceService::new(member.clone()),
             watch: WatchService::new(member.clone()),
@@ -95,6 +107,16 @@ impl LocalClient {
         *self.lock() = None;
     }
 
+    /// Lets nobody in any more, and waits for those who are there.
+    pub async fn drain(&self) {
+        let Some(Open { services, .. }) = self.lock().take() else { return };
+        let served = Arc::downgrade(&services);
+        drop(services);
+        while served.strong_count() > 0 {
+            tokio::time::sleep(LOOK).await;
+        }
+    }
+
     /// What a client gets where nobody listens.
     fn enter(&self) -> Result<Open, Status> {
         self.lock().clone().ok_or_else(|| Status::unavailable("connection refused"))
@@ -121,14 +143,14 @@ impl LocalClient {
     /// There is no member.
     pub fn watch(
         &self,
-        requests: mpsc::Receiver<pb::WatchRequest>,
+        requests: Request<mpsc::Receiver<pb::WatchRequest>>,
         appetite: u64,
     ) -> Result<Fetched<pb::WatchResponse>, Status> {
         let Open { services, node } = self.enter()?;
-        let requests = Streaming::from_stream(Box::pin(ReceiverStream::new(requests).map(Ok)));
+        let requests = requests.map(|requests| Streaming::from_stream(Box::pin(ReceiverStream::new(requests).map(Ok))));
         let (plate, responses) = mpsc::channel(usize::try_from(appetite).unwrap_or(usize::MAX));
         let fetching = node.spawn(async move {
-            let mut responses = match services.watch.watch(Request::new(requests)).await {
+            let mut responses = match services.watch.watch(requests).await {
                 Ok(responses) => responses.into_inner(),
                 Err(status) => return drop(plate.send(Err(status)).await),
             };

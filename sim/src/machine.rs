@@ -13,15 +13,18 @@ use std::time::Duration;
 use detcd_io::entropy::Entropy;
 use madsim::runtime::Handle;
 use madsim::task::NodeId;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 
 use crate::disk::image::{Image, Node};
 use crate::record::{Recorder, Trace};
 use crate::store::{Stores, Tables};
+use crate::timeline::TraceEvent;
 
-/// How a member ends without being asked.
+/// How a member's process is made to end.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Crash {
+    /// SIGTERM: the member ends by itself, in order. One that still boots has nothing to bring to an end, and is killed.
+    Stop,
     /// SIGKILL: the system keeps what was written.
     Kill,
     /// The power fails: the system keeps what was synced, and some of the rest.
@@ -145,9 +148,25 @@ pub struct Inner {
     point: Option<CrashPoint>,
     /// The one that is chosen for the next life, its call counted from the crash on.
     next_point: Option<CrashPoint>,
-    node: Option<NodeId>,
+    process: Option<Process>,
     /// Troubles that the member met in this life: it may end with a fault.
     excuses: u64,
+}
+
+/// The process of the member that lives.
+struct Process {
+    node: NodeId,
+    signals: Signals,
+}
+
+/// What a process does when it is told to end.
+enum Signals {
+    /// It is gone.
+    Kill,
+    /// The member hears of it, by the end of this.
+    Tell { _told: oneshot::Sender<()> },
+    /// Nothing: the member is ending.
+    Ignore,
 }
 
 /// What happened how often on the machine.
@@ -177,19 +196,19 @@ pub struct Life {
 impl Machine {
     /// A machine with an empty disk whose dice are seeded.
     #[must_use]
-    pub fn new(seed: u64, fate: u64, trace: Trace) -> Self {
+    pub fn new(seed: u64, fate: u64, trace: Trace, recorder: Recorder) -> Self {
         let inner = Inner {
             image: Image::default(),
             stores: Stores::default(),
             trouble: ActiveFaults::default(),
             dice: Dice { delays: Entropy::seeded(seed), fate: Entropy::seeded(fate) },
             trace,
-            recorder: Recorder::default(),
+            recorder,
             counts: Counts::default(),
             life: 0,
             point: None,
             next_point: None,
-            node: None,
+            process: None,
             excuses: 0,
         };
         Self { inner: Arc::new(Mutex::new(inner)), crashed: Arc::new(Notify::new()) }
@@ -205,7 +224,7 @@ impl Machine {
     pub fn begin_life(&self, node: NodeId) -> Life {
         let mut inner = self.look();
         inner.life += 1;
-        inner.node = Some(node);
+        inner.process = Some(Process { node, signals: Signals::Kill });
         inner.excuses = 0;
         let number = inner.life;
         drop(inner);
@@ -229,6 +248,12 @@ impl Machine {
         self.look().point = point;
     }
 
+    /// Nothing is wrong from now on, and no crash is to come.
+    pub fn relieve(&self) {
+        let mut inner = self.look();
+        (inner.trouble, inner.point) = (ActiveFaults::default(), None);
+    }
+
     /// Whether a crash was chosen that has not come yet.
     #[must_use]
     pub fn awaits_crash(&self) -> bool {
@@ -248,16 +273,24 @@ impl Machine {
     /// The same; says whether one lived.
     pub(crate) fn strike(&self, crash: Crash) -> bool {
         let mut inner = self.look();
-        let Some(node) = inner.node.take() else { return false };
-        inner.life += 1;
+        let Some(process) = &mut inner.process else { return false };
+        let node = process.node;
+        let is_over = crash != Crash::Stop || matches!(process.signals, Signals::Kill);
         let calls = inner.counts.calls;
         inner.point = inner.next_point.take().map(|point| match point.at {
             At::Call(call) => CrashPoint { at: At::Call(calls + call), ..point },
             _ => point,
         });
         inner.trace.line(|| format!("crash: {crash:?}"));
+        if !is_over {
+            inner.trace.show(|| TraceEvent::Note("told to end".to_owned()));
+            inner.begin_end();
+            return true;
+        }
+        inner.process = None;
+        inner.life += 1;
         match crash {
-            Crash::Kill => inner.image.end_process(),
+            Crash::Stop | Crash::Kill => inner.image.end_process(),
             Crash::PowerCut => {
                 let Inner { image, dice, .. } = &mut *inner;
                 image.cut_power(&mut dice.fate);
@@ -272,7 +305,7 @@ impl Machine {
     /// Another machine takes its place, with an empty disk. Nobody lives on it.
     pub fn replace(&self) {
         let mut inner = self.look();
-        assert!(inner.node.is_none(), "nobody lives here");
+        assert!(inner.process.is_none(), "nobody lives here");
         inner.trace.line(|| "replaced".to_owned());
         (inner.image, inner.stores) = (Image::default(), Stores::default());
         (inner.trouble.failing, inner.trouble.room) = (Failing::default(), None);
@@ -281,10 +314,16 @@ impl Machine {
     /// The member ended by itself: its locks are free, nothing else changes.
     pub fn end_process(&self) {
         let mut inner = self.look();
-        if inner.node.take().is_some() {
+        if inner.process.take().is_some() {
             inner.life += 1;
             inner.image.end_process();
         }
+    }
+
+    /// Whether the member that lives is about to end.
+    #[must_use]
+    pub fn is_ending(&self) -> bool {
+        matches!(self.look().process, Some(Process { signals: Signals::Ignore, .. }))
     }
 
     /// Waits for the next crash.
@@ -308,6 +347,13 @@ impl Inner {
     pub fn next_handle(&mut self) -> u64 {
         self.counts.handles += 1;
         self.counts.handles
+    }
+
+    /// The member ends from now on, and hears of it if it does not know.
+    fn begin_end(&mut self) {
+        if let Some(process) = &mut self.process {
+            process.signals = Signals::Ignore;
+        }
     }
 
     /// Notes that the member meets trouble now.
@@ -362,6 +408,23 @@ impl Life {
         self.call(Work::Sync, name, |inner| effect(inner, mark)).await
     }
 
+    /// The member has booted, and ends in order from now on: once this tells it to.
+    #[must_use]
+    pub fn hear_signals(&self) -> oneshot::Receiver<()> {
+        let (tell, told) = oneshot::channel();
+        self.while_alive(|inner| {
+            if let Some(process) = &mut inner.process {
+                process.signals = Signals::Tell { _told: tell };
+            }
+        });
+        told
+    }
+
+    /// The member ends, whatever made it.
+    pub fn begin_end(&self) {
+        self.while_alive(Inner::begin_end);
+    }
+
     fn while_alive<T>(&self, effect: impl FnOnce(&mut Inner) -> T) -> Option<T> {
         let mut inner = self.machine.look();
         if inner.life == self.number { Some(effect(&mut inner)) } else { None }
@@ -405,7 +468,9 @@ impl Life {
         };
         if let Some(point) = point.filter(|point| is_here(point.at) && point.side == side) {
             self.machine.crash(point.crash);
-            std::future::pending().await
+            if !self.is_alive() {
+                std::future::pending().await
+            }
         }
     }
 }

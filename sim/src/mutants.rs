@@ -1,6 +1,6 @@
 //! Known bugs, put back in on purpose: the proof that the oracles can fail.
 //!
-//! A build with `--cfg mutants` holds them all and a run chooses one, through a field of the value it lives in; a normal build holds none and this list is
+//! A build with `--cfg mutants` holds them all and a run chooses one, which is planted on its thread; a normal build holds none and this list is
 //! empty. The scoreboard says how many seeds each takes, and which oracle sees it.
 
 use std::path::PathBuf;
@@ -60,6 +60,15 @@ mod without {
         false
     }
 
+    /// There is nothing to set aside.
+    pub(crate) struct Aside;
+
+    impl Aside {
+        pub(crate) const fn set() -> Self {
+            Self
+        }
+    }
+
     /// Looks for every bug.
     pub(crate) fn score(_hunt: &Arguments, _scoreboard: &Path) -> io::Result<bool> {
         unreachable!("a build without bugs is asked for no hunt")
@@ -69,9 +78,7 @@ mod without {
 /// A build with mutants.
 #[cfg(mutants)]
 mod with {
-    use detcd_core::mvcc::index::Mutant as Indexing;
-    use detcd_core::watch::Mutant as Watching;
-    use detcd_core::{lease, raft};
+    use detcd_core::{mutants as core, raft};
     use detcd_io::mutants as io;
 
     use super::{Fault, Kind, Life, PathBuf, SimBackend, Start};
@@ -84,8 +91,8 @@ mod with {
         Io(io::Mutant),
         /// In the engine.
         Raft(raft::Mutant),
-        /// In the treatment of leases.
-        Lease(lease::Mutant),
+        /// In leases, watching or the key index.
+        Core(core::Mutant),
         /// In the order of the start: clients are served, and answered, before the log is replayed.
         ReadBeforeReplay,
     }
@@ -135,41 +142,47 @@ mod with {
         (Mutant::Io(io::Mutant::ReplyRoomKept), "a reply keeps its room when its client has taken it"),
         (Mutant::Io(io::Mutant::ReadsWaitForBatch), "a read waits until no change waits for its commit"),
         (Mutant::Io(io::Mutant::RecentTooLarge), "the recent revisions take twice their room"),
+        (Mutant::Core(core::Mutant::NoGrace), "leases are revoked right after a pause, ahead of renewals (etcd 15247)"),
+        (Mutant::Core(core::Mutant::RemainderForgotten), "a new leader starts every lease afresh (etcd 9395, 17132)"),
+        (Mutant::Core(core::Mutant::RemainderKept), "a renewal leaves the stored remainder for the next leader"),
+        (Mutant::Core(core::Mutant::EndingRenewed), "a lease that is being revoked is renewed (etcd 20590)"),
+        (Mutant::Io(io::Mutant::AttachmentKept), "a key written without its lease stays attached to it"),
+        (Mutant::Core(core::Mutant::GapAtCatchUp), "a laggard follows after its first chunk, whatever is left"),
+        (Mutant::Core(core::Mutant::FutureStartIgnored), "changes reach watchers that start later (etcd 20221b)"),
+        (Mutant::Core(core::Mutant::ProgressBelowStart), "progress is told below a watcher's start (etcd 20221a)"),
+        (Mutant::Core(core::Mutant::ProgressAhead), "progress is told ahead of changes (etcd 15220)"),
+        (Mutant::Core(core::Mutant::OverflowDropsTail), "what a full stream does not take is lost (etcd 17529)"),
+        (Mutant::Core(core::Mutant::LiveKeepsCursor), "live delivery does not move the cursor (etcd 15271)"),
+        (Mutant::Core(core::Mutant::RevisionTorn), "of a revision with several changes only the first is told"),
+        (Mutant::Core(core::Mutant::LaggardUnfiltered), "filters are forgotten when a watcher lags"),
         (
-            Mutant::Lease(lease::Mutant::NoGrace),
-            "leases are revoked right after a pause, ahead of renewals (etcd 15247)",
+            Mutant::Core(core::Mutant::CompactionOneTooFar),
+            "a laggard is told of a compaction further on than the one that was",
         ),
-        (Mutant::Lease(lease::Mutant::RemainderForgotten), "a new leader starts every lease afresh (etcd 9395, 17132)"),
-        (Mutant::Lease(lease::Mutant::RemainderKept), "a renewal leaves the stored remainder for the next leader"),
-        (Mutant::Lease(lease::Mutant::EndingRenewed), "a lease that is being revoked is renewed (etcd 20590)"),
-        (Mutant::Lease(lease::Mutant::AttachmentKept), "a key written without its lease stays attached to it"),
-        (watching(Watching::GapAtCatchUp), "a laggard follows after its first chunk, whatever is left"),
-        (watching(Watching::FutureStartIgnored), "changes reach watchers that start later (etcd 20221b)"),
-        (watching(Watching::ProgressBelowStart), "progress is told below a watcher's start (etcd 20221a)"),
-        (watching(Watching::ProgressAhead), "progress is told ahead of changes (etcd 15220)"),
-        (watching(Watching::OverflowDropsTail), "what a full stream does not take is lost (etcd 17529)"),
-        (watching(Watching::LiveKeepsCursor), "live delivery does not move the cursor (etcd 15271)"),
-        (watching(Watching::RevisionTorn), "of a revision with several changes only the first is told"),
-        (watching(Watching::LaggardUnfiltered), "filters are forgotten when a watcher lags"),
-        (watching(Watching::CompactionOneTooFar), "a laggard is told of a compaction further on than the one that was"),
         (Mutant::Io(io::Mutant::LeasesNotExported), "a snapshot has no leases"),
         (
-            watching(Watching::EndToldAgain),
+            Mutant::Core(core::Mutant::EndToldAgain),
             "a watcher that a compaction overtook is told so again and again (etcd 22294)",
         ),
-        (watching(Watching::FollowersWait), "watchers that keep up wait for those that do not"),
-        (watching(Watching::ReportedOnce), "progress is reported once, and never again"),
+        (Mutant::Io(io::Mutant::FollowersWait), "watchers that keep up wait for those that do not"),
+        (Mutant::Core(core::Mutant::ReportedOnce), "progress is reported once, and never again"),
         (Mutant::Io(io::Mutant::SweepUnbounded), "a compaction removes all rows at once"),
-        (watching(Watching::ChunkUnbounded), "a step for laggards reads all that the first of them lacks (etcd 22264)"),
+        (
+            Mutant::Io(io::Mutant::ChunkUnbounded),
+            "a step for laggards reads all that the first of them lacks (etcd 22264)",
+        ),
         (Mutant::Io(io::Mutant::SerializableBehind), "a serializable read does not see the last revision"),
         (Mutant::Io(io::Mutant::LastKeyUntold), "whoever looks at a lease is not told of its last key"),
-        (indexing(Indexing::TombstoneDropped), "a compaction drops tombstones of its very revision (etcd 18089)"),
+        (
+            Mutant::Core(core::Mutant::TombstoneDropped),
+            "a compaction drops tombstones of its very revision (etcd 18089)",
+        ),
         (
             Mutant::Io(io::Mutant::TombstoneNotIndexed),
             "a start does not index tombstones of keys that nothing else is known of (etcd 19179)",
         ),
         (
-            indexing(Indexing::RewrittenDropped),
+            Mutant::Core(core::Mutant::RewrittenDropped),
             "a compaction drops what its very revision wrote after a delete (etcd 22376)",
         ),
     ];
@@ -197,11 +210,14 @@ mod with {
             "a change of the membership is appended before the last one is applied",
         ),
         (Mutant::Raft(raft::Mutant::CampaignBeforeChange), "a member campaigns without committed changes"),
-        (Mutant::Raft(raft::Mutant::TransferWhileBehind), "an heir is told to campaign before it has the whole log"),
+        (
+            Mutant::Raft(raft::Mutant::TransferWhileBehind),
+            "a transferee is told to campaign before it has the whole log",
+        ),
         (Mutant::Io(io::Mutant::ReportBeforeSync), "a write counts as durable before its sync"),
         (Mutant::Io(io::Mutant::HardStateNotWritten), "terms and votes are not written"),
-        (Mutant::Lease(lease::Mutant::RenewedUnproved), "a deposed leader renews leases (etcd 15247)"),
-        (Mutant::Lease(lease::Mutant::RemainderForgotten), "a new leader starts every lease afresh (etcd 9395, 17132)"),
+        (Mutant::Core(core::Mutant::RenewedUnproved), "a deposed leader renews leases (etcd 15247)"),
+        (Mutant::Core(core::Mutant::RemainderForgotten), "a new leader starts every lease afresh (etcd 9395, 17132)"),
         (
             Mutant::Io(io::Mutant::RangesOnlyForCallers),
             "ranges of a transaction are checked only where its caller waits (etcd 18667)",
@@ -230,17 +246,57 @@ mod with {
         (Mutant::Io(io::Mutant::QuotaForgetsTxn), "transactions are not held against the quota"),
     ];
 
+    /// Bugs that take users to show.
+    const OF_RIGHTS: [(Mutant, &str); 14] = [
+        (
+            Mutant::Core(core::Mutant::InnerTxnUnchecked),
+            "a transaction in a transaction needs no rights (CVE-2026-33343)",
+        ),
+        (Mutant::Core(core::Mutant::CompareUnchecked), "what a transaction compares needs no rights"),
+        (Mutant::Core(core::Mutant::FailureUnchecked), "of a transaction, the operations for a failure need no rights"),
+        (Mutant::Core(core::Mutant::PrevUnchecked), "who may write is told what was there (CVE-2026-44283)"),
+        (
+            Mutant::Core(core::Mutant::AttachUnchecked),
+            "keys may be hung on a lease with keys of others (CVE-2026-44283)",
+        ),
+        (Mutant::Core(core::Mutant::RevokeUnchecked), "a lease may be revoked that has keys of others"),
+        (Mutant::Core(core::Mutant::RenewUnchecked), "a lease may be renewed that has keys of others"),
+        (Mutant::Core(core::Mutant::LeaseKeysUnchecked), "everybody is told the keys of a lease"),
+        (Mutant::Core(core::Mutant::WatchUnchecked), "everybody may watch everything"),
+        (
+            Mutant::Core(core::Mutant::OpenWatchAsOne),
+            "who may read a key may watch all that come after it (GHSA-xg4h-6gfc-h4m8)",
+        ),
+        (
+            Mutant::Core(core::Mutant::OldRevisionTaken),
+            "an entry is judged whose user was looked up before users or roles changed",
+        ),
+        (
+            Mutant::Core(core::Mutant::AdministratorUnchecked),
+            "what only an administrator may do is done for every user (CVE-2026-33413)",
+        ),
+        (Mutant::Core(core::Mutant::GapsCovered), "ranges that do not touch count as one"),
+        (Mutant::Io(io::Mutant::TokensKept), "a token outlives the password that it was given for"),
+    ];
+
+    /// Bugs that take clients with locks to show.
+    const OF_LOCKS: [(Mutant, &str); 1] =
+        [(Mutant::Io(io::Mutant::TurnAfterOne), "a lock goes to the next who waits as soon as one before it is gone")];
+
     /// What runs of this kind look for.
     pub(crate) const fn hunted(kind: Kind) -> &'static [(Mutant, &'static str)] {
         match kind {
             Kind::Engine | Kind::Server => &ALL,
-            Kind::Cluster | Kind::Services => &BETWEEN_MEMBERS,
+            Kind::Cluster => &BETWEEN_MEMBERS,
+            Kind::Services => &OF_LOCKS,
+            Kind::Users => &OF_RIGHTS,
         }
     }
 
     /// The names of all bugs, or of those that a kind hunts.
     pub(crate) fn names(kind: Option<Kind>) -> Vec<String> {
-        let kinds = kind.map_or_else(|| vec![Kind::Engine, Kind::Cluster], |kind| vec![kind]);
+        let kinds =
+            kind.map_or_else(|| vec![Kind::Engine, Kind::Cluster, Kind::Users, Kind::Services], |kind| vec![kind]);
         let mut names = Vec::new();
         for name in kinds.into_iter().flat_map(hunted).map(|(mutant, _)| mutant.name()) {
             if !names.contains(&name) {
@@ -250,23 +306,13 @@ mod with {
         names
     }
 
-    const fn indexing(mutant: Indexing) -> Mutant {
-        Mutant::Io(io::Mutant::Index(mutant))
-    }
-
-    const fn watching(mutant: Watching) -> Mutant {
-        Mutant::Io(io::Mutant::Watch(mutant))
-    }
-
     impl Mutant {
         /// Its word on the command line and in the scoreboard.
         pub(crate) fn name(self) -> String {
             match self {
-                Self::Io(io::Mutant::Watch(mutant)) => format!("{mutant:?}"),
-                Self::Io(io::Mutant::Index(mutant)) => format!("{mutant:?}"),
                 Self::Io(mutant) => format!("{mutant:?}"),
                 Self::Raft(mutant) => format!("{mutant:?}"),
-                Self::Lease(mutant) => format!("{mutant:?}"),
+                Self::Core(mutant) => format!("{mutant:?}"),
                 Self::ReadBeforeReplay => format!("{self:?}"),
             }
         }
@@ -274,21 +320,42 @@ mod with {
         /// The bug of this name.
         #[must_use]
         pub fn parse(name: &str) -> Option<Self> {
-            ALL.iter().chain(&BETWEEN_MEMBERS).map(|(mutant, _)| *mutant).find(|mutant| mutant.name() == name)
+            ALL.iter()
+                .chain(&BETWEEN_MEMBERS)
+                .chain(&OF_RIGHTS)
+                .chain(&OF_LOCKS)
+                .map(|(mutant, _)| *mutant)
+                .find(|mutant| mutant.name() == name)
         }
     }
 
     /// Gives a member the bug.
     #[must_use]
     pub fn infect(mut start: Start, mutant: Option<Mutant>) -> Start {
-        match mutant {
-            Some(Mutant::Io(mutant)) => start.mutant = Some(mutant),
-            Some(Mutant::Raft(mutant)) => start.raft.mutant = Some(mutant),
-            Some(Mutant::Lease(mutant)) => start.leases.pace.mutant = Some(mutant),
-            Some(Mutant::ReadBeforeReplay) => start.raft.mutant = Some(raft::Mutant::ReadBeforeOwnCommit),
-            None => {}
-        }
+        io::plant(if let Some(Mutant::Io(mutant)) = mutant { Some(mutant) } else { None });
+        core::plant(if let Some(Mutant::Core(mutant)) = mutant { Some(mutant) } else { None });
+        start.raft.mutant = match mutant {
+            Some(Mutant::Raft(mutant)) => Some(mutant),
+            Some(Mutant::ReadBeforeReplay) => Some(raft::Mutant::ReadBeforeOwnCommit),
+            Some(Mutant::Io(_) | Mutant::Core(_)) | None => None,
+        };
         start
+    }
+
+    /// Sets the thread's bug aside while this lives: oracles use the product's own code, and must not err with it.
+    pub(crate) struct Aside(Option<io::Mutant>, Option<core::Mutant>);
+
+    impl Aside {
+        pub(crate) fn set() -> Self {
+            Self(io::plant(None), core::plant(None))
+        }
+    }
+
+    impl Drop for Aside {
+        fn drop(&mut self) {
+            io::plant(self.0);
+            core::plant(self.1);
+        }
     }
 
     /// Opens a store, with the bug if it is one of the backend.

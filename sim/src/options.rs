@@ -18,6 +18,7 @@ use crate::clients::keys::Crowd;
 use crate::cluster::options::ClusterOptions;
 use crate::machine::Crash;
 use crate::store::ROW_BYTES;
+use crate::users::UserOptions;
 
 /// What kind of run.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -30,11 +31,13 @@ pub enum Kind {
     Cluster,
     /// The same with whole servers: generated clients over a simulated network of their own.
     Services,
+    /// As in a cluster run, with authentication on: most clients may not do everything.
+    Users,
 }
 
 impl Kind {
     /// All of them, the cheapest one first.
-    pub const ALL: [Self; 4] = [Self::Engine, Self::Server, Self::Cluster, Self::Services];
+    pub const ALL: [Self; 5] = [Self::Engine, Self::Server, Self::Cluster, Self::Services, Self::Users];
 
     /// Its word on the command line and in the ledger.
     #[must_use]
@@ -44,19 +47,26 @@ impl Kind {
             Self::Server => "server",
             Self::Cluster => "cluster",
             Self::Services => "services",
+            Self::Users => "users",
         }
     }
 
     /// Whether there are several members.
     #[must_use]
     pub const fn is_of_several(self) -> bool {
-        matches!(self, Self::Cluster | Self::Services)
+        matches!(self, Self::Cluster | Self::Services | Self::Users)
     }
 
     /// Whether clients come over a network.
     #[must_use]
     pub const fn has_network(self) -> bool {
         matches!(self, Self::Server | Self::Services)
+    }
+
+    /// Whether authentication is on.
+    #[must_use]
+    pub const fn has_users(self) -> bool {
+        matches!(self, Self::Users)
     }
 
     /// The kind of this word.
@@ -72,6 +82,8 @@ pub const PATIENCE_MILLIS: u64 = 10_000;
 pub const ELECTION_MILLIS: u64 = 1_000;
 /// In a thousand runs without a quota, how many have thousands of keys: each takes as long as many others.
 const CROWDS: u64 = 40;
+/// Rows that a sweep removes at once.
+pub(crate) const SWEEP_ROWS: [u64; 4] = [1_000, 1_000, 20, 3];
 /// No list has many more pages than this.
 const PAGES: i64 = 20;
 /// The longest time between two reports of progress on which a client may rely, in milliseconds.
@@ -100,6 +112,8 @@ pub struct Options {
     pub faults: Faults,
     /// How many members there are, and what goes wrong between them.
     pub cluster: ClusterOptions,
+    /// How many clients take the same lock.
+    pub lockers: u64,
 }
 
 /// How the member is set up.
@@ -256,7 +270,7 @@ pub struct WatchLoad {
 pub struct Faults {
     /// The mean of milliseconds between two crashes; zero for none.
     pub crash_millis: u64,
-    /// What kinds of crashes there are.
+    /// What kinds of crashes there are; orders to end count as one.
     pub crashes: Vec<Crash>,
     /// The longest pause before a crashed member starts again, in milliseconds.
     pub restart_millis: u64,
@@ -293,81 +307,103 @@ impl Options {
     /// A standard run: 60 virtual seconds of 200 operations each, and two between both parts, in which everything settles.
     #[must_use]
     pub fn draw(kind: Kind, seed: u64) -> Self {
-        let mut dice = Entropy::seeded(seed ^ 0x0064_6574_6364);
+        let mut dice = dice_of(seed, "detcd");
         let mut options = Self {
             kind,
             seed,
             trouble_seconds: 50,
             calm_seconds: 10,
             member: MemberOptions::draw(&mut dice),
-            load: Load::draw(&mut dice),
-            watch: WatchLoad::draw(&mut Entropy::seeded(seed ^ 0x0077_6174_6368)),
-            faults: Faults::draw(&mut dice),
+            load: Load::draw(&mut dice, seed),
+            watch: WatchLoad::draw(&mut dice_of(seed, "watch")),
+            faults: Faults::draw(&mut dice, kind, seed),
             cluster: ClusterOptions::ONE,
+            lockers: 0,
         };
-        let mut dice_of_bounds = Entropy::seeded(seed ^ 0x0062_6f75_6e64);
-        if chance(&mut dice_of_bounds, 300) {
-            let (operations, bytes) =
-                (pick(&mut dice_of_bounds, &[1, 10, 50]), pick(&mut dice_of_bounds, &[100, 5_000]));
-            options.member.overlay_max = OverlayMax { operations, bytes };
-        }
-        options.member.steps.sweep_rows = pick(&mut dice_of_bounds, &[1_000, 1_000, 20, 3]);
-        options.faults.slow.commit_millis = pick(&mut dice_of_bounds, &[0, 1_500, 5_000]);
-        options.watch.limits.fragment_bytes = pick(&mut dice_of_bounds, &[None, Some(150), Some(300), Some(2_000)]);
         options.load.holders = pick(&mut dice, &[0, 2, 4]);
-        let mut dice_of_quota = Entropy::seeded(seed ^ 0x0071_756f_7461);
-        if chance(&mut dice_of_quota, 250) {
-            // So that a short value can reach it to the byte: sizes go by rows, and a put counts for 259 bytes and its value.
-            let (rows, value) = (dice_of_quota.draw(150, 1_200), dice_of_quota.draw(4, 16));
-            options.member.quota_bytes = rows * ROW_BYTES + 259 + value;
-            options.load.weights.compact = pick(&mut dice_of_quota, &[0, 0, 1]);
-            // A full disk is refused with the same words.
-            options.faults.full_millis = 0;
-        }
-        let mut dice_of_upkeep = Entropy::seeded(seed ^ 0x7570_6b65_6570);
-        options.load.upkeep_millis = pick(&mut dice_of_upkeep, &[0, 0, 0, 1_500, 6_000]);
-        options.member.steps.copy = Chunk { rows: pick(&mut dice_of_upkeep, &[3, 40, 1_000]), bytes: 20_000 };
-        options.load.rewrites = pick(&mut Entropy::seeded(seed ^ 0x7265_7772_6974_6500), &[0, 0, 0, 50, 200]);
         options.faults.pause_millis = pick(&mut dice, &[0, 0, 6_000]);
-        options.member.steps.draw(&mut Entropy::seeded(seed ^ 0x0073_7465_7073));
-        options.member.catch_up_entries =
-            pick(&mut Entropy::seeded(seed ^ 0x6361_7463_6800), &[5_000, 5_000, 1_000, 200, 1]);
-        if chance(&mut Entropy::seeded(seed ^ 0x7374_7563_6b00), 100) {
-            // Longer than the shortest lease lives.
-            options.faults.slow.call_millis = 1_000;
-        }
+        options.draw_bounds();
+        options.draw_quota();
         if kind.is_of_several() {
             crate::cluster::options::widen(&mut options);
         }
-        options.faults.rot = pick(&mut Entropy::seeded(seed ^ 0x726f_7474_656e), &[0, 0, 0, 0, 100, 400]);
-        options.load.unlawful = pick(&mut Entropy::seeded(seed ^ 0x756e_6c61_7766), &[0, 0, 0, 10, 30]);
-        let mut dice_of_retention = Entropy::seeded(seed ^ 0x7265_7461_696e);
-        options.member.retention_seconds = pick(&mut dice_of_retention, &[0, 0, 0, 0, 0, 0, 2, 5]);
-        let mut dice_of_crowds = Entropy::seeded(seed ^ 0x6372_6f77_6473);
-        // A quota goes by rows, of which a crowd has too many.
-        if options.member.quota_bytes == 0 && chance(&mut dice_of_crowds, CROWDS) {
-            Crowd::draw(&mut options, &mut dice_of_crowds);
+        if options.member.quota_bytes > 0 {
+            // A full disk is refused with the same words.
+            options.faults.full_millis = 0;
+        } else {
+            options.draw_sizes();
         }
-        let page = pick(&mut Entropy::seeded(seed ^ 0x006c_6973_7473), &[None, None, Some(2), Some(7)]);
-        options.watch.trusts = options.watch.progress_millis <= TRUSTED_MILLIS
-            && chance(&mut Entropy::seeded(seed ^ 0x0074_7275_7374), 400);
-        options.watch.has_prompt =
-            options.watch.clients > 1 && chance(&mut Entropy::seeded(seed ^ 0x7072_6f6d_7074), 500);
-        // Stores under a quota go by rows, and a crowd's lists are long as it is.
-        if options.member.quota_bytes == 0 && options.load.crowd.is_none() {
-            options.load.values.large = pick(&mut Entropy::seeded(seed ^ 0x6c61_7267_6500), &[0, 0, 0, 0, 0, 5]);
+        options.draw_watch();
+        // A quota is held against what clients themselves ask for.
+        if kind == Kind::Services && options.member.quota_bytes == 0 {
+            options.lockers = pick(&mut dice_of(seed, "locks\0"), &[0, 0, 3, 5]);
         }
-        options.watch.page = page.map(|page: i64| page.max(options.load.keys.cast_signed() / PAGES));
         options
+    }
+
+    /// How much is held and done at once.
+    fn draw_bounds(&mut self) {
+        let mut dice = dice_of(self.seed, "bound");
+        self.member.overlay_max = draw_overlay_max(&mut dice);
+        self.member.steps.sweep_rows = pick(&mut dice, &SWEEP_ROWS);
+        self.faults.slow.commit_millis = pick(&mut dice, &[0, 1_500, 5_000]);
+        self.watch.limits.fragment_bytes = pick(&mut dice, &[None, Some(150), Some(300), Some(2_000)]);
+        let mut dice = dice_of(self.seed, "upkeep");
+        self.load.upkeep_millis = pick(&mut dice, &[0, 0, 0, 1_500, 6_000]);
+        self.member.steps.copy = Chunk { rows: pick(&mut dice, &[3, 40, 1_000]), bytes: 20_000 };
+        self.member.steps.draw(&mut dice_of(self.seed, "steps"));
+        self.member.catch_up_entries = pick(&mut dice_of(self.seed, "catch\0"), &[5_000, 5_000, 1_000, 200, 1]);
+        self.member.retention_seconds = pick(&mut dice_of(self.seed, "retain"), &[0, 0, 0, 0, 0, 0, 2, 5]);
+    }
+
+    /// How large the store may grow.
+    fn draw_quota(&mut self) {
+        let mut dice = dice_of(self.seed, "quota");
+        if chance(&mut dice, 250) {
+            // So that a short value can reach it to the byte: sizes go by rows, and a put counts for 259 bytes and its value.
+            let (rows, value) = (dice.draw(150, 1_200), dice.draw(4, 16));
+            self.member.quota_bytes = rows * ROW_BYTES + 259 + value;
+            self.load.weights.compact = pick(&mut dice, &[0, 0, 1]);
+        }
+    }
+
+    /// Thousands of keys, or large values: too much for a quota, which goes by rows, and for each other, since a crowd's lists are long as it is.
+    fn draw_sizes(&mut self) {
+        let mut dice = dice_of(self.seed, "crowds");
+        if !self.kind.has_users() && chance(&mut dice, CROWDS) {
+            Crowd::draw(self, &mut dice);
+        } else {
+            self.load.values.large = pick(&mut dice_of(self.seed, "large\0"), &[0, 0, 0, 0, 0, 5]);
+        }
+    }
+
+    /// What some of those who watch do, and others do not.
+    fn draw_watch(&mut self) {
+        let (seed, watch) = (self.seed, &mut self.watch);
+        let page = pick(&mut dice_of(seed, "lists"), &[None, None, Some(2), Some(7)]);
+        watch.page = page.map(|page: i64| page.max(self.load.keys.cast_signed() / PAGES));
+        watch.trusts = watch.progress_millis <= TRUSTED_MILLIS && chance(&mut dice_of(seed, "trust"), 400);
+        watch.has_prompt = watch.clients > 1 && chance(&mut dice_of(seed, "prompt"), 500);
     }
 }
 
 impl Options {
+    /// Who there is, if authentication is on.
+    #[must_use]
+    pub fn users(&self) -> Option<UserOptions> {
+        self.kind.has_users().then(|| UserOptions::draw(self.seed))
+    }
+
     /// Whether anybody compacts.
     #[must_use]
     pub const fn compacts(&self) -> bool {
         self.load.weights.compact > 0 || self.member.quota_bytes > 0 || self.member.retention_seconds > 0
     }
+}
+
+/// The dice that decide this in the run of a seed. Each question has its own, so that a new one changes no other answer; a zero ends some of the words, since seeds keep their meaning.
+pub(crate) fn dice_of(seed: u64, what: &str) -> Entropy {
+    Entropy::seeded(seed ^ what.bytes().fold(0, |word, byte| word << 8 | u64::from(byte)))
 }
 
 /// One of these.
@@ -379,6 +415,14 @@ pub(crate) fn pick<T: Copy>(dice: &mut Entropy, from: &[T]) -> T {
 /// Whether something with this chance in a thousand happens.
 pub(crate) fn chance(dice: &mut Entropy, in_thousand: u64) -> bool {
     dice.draw(1, 1000) <= in_thousand
+}
+
+/// What may be applied and not yet durable: mostly as much as usual.
+pub(crate) fn draw_overlay_max(dice: &mut Entropy) -> OverlayMax {
+    if !chance(dice, 300) {
+        return OverlayMax::default();
+    }
+    OverlayMax { operations: pick(dice, &[1, 10, 50]), bytes: pick(dice, &[100, 5_000]) }
 }
 
 impl MemberOptions {
@@ -400,7 +444,7 @@ impl MemberOptions {
 }
 
 impl Load {
-    fn draw(dice: &mut Entropy) -> Self {
+    fn draw(dice: &mut Entropy, seed: u64) -> Self {
         let mut weight = |usual: u64| if chance(dice, 200) { 0 } else { usual };
         let weights = Weights {
             put: 30 + weight(20),
@@ -421,9 +465,9 @@ impl Load {
             impatience: pick(dice, &[0, 5, 50]),
             patience_millis: PATIENCE_MILLIS,
             holders: 0,
-            rewrites: 0,
+            rewrites: pick(&mut dice_of(seed, "rewrite\0"), &[0, 0, 0, 50, 200]),
             upkeep_millis: 0,
-            unlawful: 0,
+            unlawful: pick(&mut dice_of(seed, "unlawf"), &[0, 0, 0, 10, 30]),
         }
     }
 }
@@ -437,6 +481,7 @@ impl WatchLoad {
                 messages: pick(dice, &[1, 4, 64, 1_024]),
             },
             chunk: ChunkSize { rows: pick(dice, &[1, 7, 1_000]), bytes: pick(dice, &[500, 20_000, 1 << 20]) },
+            waiting_bytes: 0,
             fragment_bytes: None,
         };
         let mut load = Self {
@@ -461,6 +506,7 @@ impl WatchLoad {
         let (outbox, chunk) = (load.limits.outbox, load.limits.chunk);
         load.limits.chunk =
             ChunkSize { rows: chunk.rows.min(8 * outbox.messages), bytes: chunk.bytes.min(4 * outbox.bytes) };
+        load.limits.waiting_bytes = 4 * outbox.bytes;
         load
     }
 
@@ -485,13 +531,16 @@ impl Faults {
         Duration::from_millis(sync.max(self.slow.commit_millis))
     }
 
-    fn draw(dice: &mut Entropy) -> Self {
-        let crashes = match dice.draw(0, 3) {
+    fn draw(dice: &mut Entropy, kind: Kind, seed: u64) -> Self {
+        let mut crashes = match dice.draw(0, 3) {
             0 => vec![Crash::Kill],
             1 => vec![Crash::PowerCut],
             _ => vec![Crash::Kill, Crash::PowerCut],
         };
-        Self {
+        if kind != Kind::Engine && chance(&mut dice_of(seed, "stops\0"), 400) {
+            crashes.push(Crash::Stop);
+        }
+        let mut faults = Self {
             crash_millis: pick(dice, &[0, 1_500, 4_000, 12_000]),
             crashes,
             restart_millis: pick(dice, &[0, 200, 2_000]),
@@ -502,7 +551,12 @@ impl Faults {
             pause_millis: 0,
             at_stores: 0,
             only_leaders: false,
-            rot: 0,
+            rot: pick(&mut dice_of(seed, "rotten"), &[0, 0, 0, 0, 100, 400]),
+        };
+        if chance(&mut dice_of(seed, "stuck\0"), 100) {
+            // Longer than the shortest lease lives.
+            faults.slow.call_millis = 1_000;
         }
+        faults
     }
 }

@@ -8,7 +8,7 @@ use crate::machine::Crash;
 use crate::options::{Kind, Options, Steps};
 
 /// Words without a number, in the order in which a shrinker tries them: what fills most of a diagram goes first.
-pub const WORDS: [&str; 37] = [
+pub const WORDS: [&str; 39] = [
     "operations",
     "cuts",
     "weather",
@@ -19,6 +19,7 @@ pub const WORDS: [&str; 37] = [
     "crashes",
     "power-cuts",
     "kills",
+    "stops",
     "pauses",
     "failing-syncs",
     "full-disks",
@@ -28,7 +29,8 @@ pub const WORDS: [&str; 37] = [
     "lists",
     "trust",
     "holders",
-    "upkeep",
+    "locks",
+    "maintenance",
     "steps",
     "quota",
     "crowd",
@@ -72,13 +74,13 @@ impl Overrides {
     /// # Errors
     /// A word that nobody knows, or one whose number is missing, wrong or too much.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let mut less = Self::nothing();
+        let mut overrides = Self::nothing();
         for word in text.split(',').filter(|word| !word.is_empty()) {
             match word.split_once('=') {
-                None if WORDS.contains(&word) => less = less.and(word, None),
+                None if WORDS.contains(&word) => overrides = overrides.and(word, None),
                 Some((name, number)) if NUMBERS.contains(&name) => {
                     let number = number.parse().map_err(|_| format!("{word:?}: {number:?} is no number"))?;
-                    less = less.and(name, Some(number));
+                    overrides = overrides.and(name, Some(number));
                 }
                 _ => {
                     return Err(format!(
@@ -89,7 +91,7 @@ impl Overrides {
                 }
             }
         }
-        Ok(less)
+        Ok(overrides)
     }
 
     /// The same, and this.
@@ -150,6 +152,7 @@ fn take_away(options: &mut Options, name: &str) {
         "crashes" => faults.crash_millis = 0,
         "power-cuts" => leave_out(&mut faults.crashes, Crash::PowerCut),
         "kills" => leave_out(&mut faults.crashes, Crash::Kill),
+        "stops" => leave_out(&mut faults.crashes, Crash::Stop),
         "pauses" => faults.pause_millis = 0,
         "failing-syncs" => faults.sync_millis = 0,
         "full-disks" => faults.full_millis = 0,
@@ -159,7 +162,8 @@ fn take_away(options: &mut Options, name: &str) {
         "lists" => options.watch.page = None,
         "trust" => options.watch.trusts = false,
         "holders" => load.holders = 0,
-        "upkeep" => load.upkeep_millis = 0,
+        "locks" => options.lockers = 0,
+        "maintenance" => load.upkeep_millis = 0,
         "steps" => options.member.steps = Steps::USUAL,
         "quota" => options.member.quota_bytes = 0,
         "crowd" => {

@@ -6,7 +6,7 @@ use detcd_io::entropy::Entropy;
 use madsim::time::Instant;
 
 use crate::leases::LeaseRecorder;
-use crate::options::Faults;
+use crate::options::{Faults, dice_of};
 use crate::world::World;
 
 /// The shortest and the longest pause, in milliseconds.
@@ -30,7 +30,7 @@ pub(crate) struct Pauses {
 impl Pauses {
     pub(crate) fn new(seed: u64, faults: &Faults, leases: LeaseRecorder) -> Self {
         let Faults { pause_millis: mean_millis, only_leaders, .. } = *faults;
-        let dice = Entropy::seeded(seed ^ 0x0070_6175_7365);
+        let dice = dice_of(seed, "pause");
         let mut pauses = Self { mean_millis, only_leaders, dice, begin: None, end: None, is_disturbed: false, leases };
         pauses.plan();
         pauses

@@ -76,14 +76,14 @@ impl ReadGates {
 
 /// The Watch service behind gates.
 pub struct GatedWatch {
-    inner: WatchService<SimBackend>,
+    inner: Arc<WatchService<SimBackend>>,
     gates: ReadGates,
 }
 
 impl GatedWatch {
     /// `inner` behind `gates`.
     #[must_use]
-    pub const fn new(inner: WatchService<SimBackend>, gates: ReadGates) -> Self {
+    pub const fn new(inner: Arc<WatchService<SimBackend>>, gates: ReadGates) -> Self {
         Self { inner, gates }
     }
 }
@@ -96,7 +96,8 @@ impl Watch for GatedWatch {
         let number = request.metadata().get(GATE).and_then(|number| number.to_str().ok()?.parse().ok()).unwrap_or(0);
         let gates = self.gates.clone();
         let response = self.inner.watch(request).await?;
-        Ok(response.map(|inner| GatedResponses { inner, gates, number }))
+        let service = Arc::clone(&self.inner);
+        Ok(response.map(|inner| GatedResponses { inner, gates, number, _service: service }))
     }
 }
 
@@ -105,6 +106,8 @@ pub struct GatedResponses {
     inner: Responses<SimBackend>,
     gates: ReadGates,
     number: u64,
+    /// Held as long as the stream goes on.
+    _service: Arc<WatchService<SimBackend>>,
 }
 
 impl Stream for GatedResponses {

@@ -12,6 +12,8 @@ use detcd_proto::etcdserverpb as pb;
 use madsim::time::TimeHandle;
 use tonic::Code;
 
+use crate::check::durability::revision_of;
+use crate::check::rights::Claim;
 use crate::leases::now;
 use crate::timeline::{Timeline, TimelineEntry, TraceEvent};
 
@@ -163,6 +165,15 @@ impl Operation {
         Self { client: 0, ask, invoked, completed, place: 0, outcome, sent: Duration::ZERO, took: Duration::ZERO }
     }
 
+    /// The revision that it was answered with; the first one, if it has no answer.
+    #[must_use]
+    pub fn revision(&self) -> i64 {
+        match &self.outcome {
+            Outcome::Answered(answer) => revision_of(answer),
+            _ => 1,
+        }
+    }
+
     /// The revision of a compaction that was carried out for it.
     const fn compacted(&self) -> Option<i64> {
         match (&self.ask, &self.outcome) {
@@ -181,6 +192,8 @@ pub struct History {
     pub sizes: Vec<Sized>,
     /// The revisions of compactions that members made by age, once somebody has read the log: at which moments is not known here.
     pub unasked: Option<Vec<i64>>,
+    /// What others than clients of the load were told that needs a right.
+    pub claims: Vec<Claim>,
     /// When lives of members began, and at which places.
     lives: Vec<(usize, u64)>,
     /// When each operation under way was sent.
@@ -271,6 +284,11 @@ impl Recorder {
         history.operations.push(Operation { client, ask, invoked, completed, place, outcome, sent, took });
     }
 
+    /// Somebody was told something that needs a right, or that it is missing.
+    pub fn claim(&self, claim: Claim) {
+        self.lock().claims.push(claim);
+    }
+
     /// A life of the machine's member begins.
     pub fn begin_life(&self) {
         let mut history = self.lock();
@@ -308,6 +326,12 @@ impl Recorder {
     #[must_use]
     pub fn ended(&self) -> usize {
         self.lock().operations.len()
+    }
+
+    /// The newest revision that anybody was told of.
+    #[must_use]
+    pub fn newest_revision(&self) -> i64 {
+        self.lock().operations.iter().map(Operation::revision).max().unwrap_or(1)
     }
 
     /// What was recorded so far.

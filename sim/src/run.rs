@@ -3,33 +3,24 @@
 //! Every run has a thread of its own, because the standard library's hash maps draw their order once per thread. A panic in it is a finding.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use madsim::net::Config as NetConfig;
-use madsim::runtime::{Handle, Runtime};
+use madsim::runtime::Runtime;
+use madsim::task::JoinHandle;
 
+use crate::check::judge::judge;
 use crate::check::quiet_period::QuietPeriod;
-use crate::check::quota::Quotas;
-use crate::check::{
-    Promise, Violation, archive, bounds, durability, heard, latency, lease, progress, quota, replay, watch,
-};
-use crate::clients::Client;
-use crate::clients::lease::{FIRST, Holder};
-use crate::clients::link::Endpoints;
-use crate::clients::quota::QuotaClient;
-use crate::clients::snapshots::{SnapshotClient, TakenSnapshots};
-use crate::clients::watcher::{Finish, Watcher};
-use crate::cluster;
+use crate::check::{Promise, Violation};
+use crate::clients::context::ClientContext;
+use crate::clients::start::Clients;
+use crate::cluster::members::Cluster;
 use crate::fault_schedule::FaultSchedule;
-use crate::gauges::Fullest;
-use crate::leases::{LeaseHistory, LeaseRecorder};
-use crate::machine::{ActiveFaults, Machine};
+use crate::machine::Machine;
 use crate::mutants::Mutant;
 use crate::options::Options;
-use crate::record::{Lines, Operation, Outcome, Recorder, Trace, Watches};
-use crate::world::{World, log_dir};
+use crate::record::{Lines, Recorder, Trace};
+use crate::world::World;
 
 /// What a run came to.
 #[derive(Clone, Debug)]
@@ -46,9 +37,11 @@ pub struct Verdict {
     pub seconds: u64,
 }
 
+/// What the seed of a machine and that of its crashes differ by.
+pub(crate) const FATE: u64 = 0x6661_7465;
 /// Virtual time after which a run counts as one that does not end.
 const LIFETIME_MAX: Duration = Duration::from_secs(600);
-/// How long after healing operations may still be in doubt: longer than any of them waits.
+/// How long operations on a single member may still be in doubt when it is healed: longer than any of them waits.
 const SETTLE: Duration = Duration::from_secs(2);
 
 /// Runs `options`.
@@ -63,10 +56,12 @@ pub fn run_into(options: &Options, mutant: Option<Mutant>, trace: &Trace, record
     let (options, seed) = (options.clone(), options.seed);
     let (on_trace, recorder) = (trace.clone(), recorder.clone());
     let mut verdict = on_thread(seed, move || async move {
+        on_trace.line(|| format!("{options:?}"));
         let violation = if options.kind.is_of_several() {
-            cluster::members::play(&options, mutant, &on_trace, &recorder).await
+            play(Cluster::new(&options, mutant, &on_trace, &recorder), &options, &on_trace, &recorder).await
         } else {
-            play(&options, mutant, &on_trace, &recorder).await
+            let machine = Machine::new(seed, seed ^ FATE, on_trace.clone(), recorder.clone());
+            play(World::new(&options, machine, mutant), &options, &on_trace, &recorder).await
         };
         Verdict {
             seed,
@@ -115,47 +110,69 @@ fn end_tasks(runtime: &Runtime) {
     runtime.block_on(async { tokio::time::sleep(Duration::from_millis(1)).await });
 }
 
-/// The two phases, the orderly end, the oracles.
-async fn play(options: &Options, mutant: Option<Mutant>, trace: &Trace, recorder: &Recorder) -> Result<(), Violation> {
-    trace.line(|| format!("{options:?}"));
-    let machine = Machine::new(options.seed, options.seed ^ 0x6661_7465, trace.clone());
-    machine.look().recorder = recorder.clone();
-    let mut world = World::new(options, machine.clone(), mutant);
-    let is_over = Arc::new(AtomicBool::new(false));
-    let mut clients = start_clients(options, world.ways(), (trace, recorder), &is_over);
-    let archive = TakenSnapshots::default();
-    clients.extend(start_archivist(options, world.ways(), (trace, recorder), (&archive, &is_over)));
-    clients.extend(start_steward(options, world.ways(), (trace, recorder), &is_over));
-    clients.extend(start_holders(options, (world.ways(), &world.leases), (trace, recorder), &is_over));
-    let (watches, finish) = (Watches::default(), Finish::default());
-    let watchers = start_watchers(options, world.ways(), (recorder, &watches, trace), &finish);
-    FaultSchedule::new(options.faults.clone(), options.seed, options.trouble_seconds, &world).reign(&mut world).await?;
-    machine.look().trouble = ActiveFaults::default();
-    machine.crash_at(None);
+/// The members of a run, and who looks after them: a single one ([`World`]) or a [`Cluster`].
+pub(crate) trait Members {
+    /// Each of them.
+    fn worlds(&self) -> &[World];
+
+    /// Starts whoever changes who leads and who belongs to them.
+    fn start_operators(&self, _context: &ClientContext) -> Vec<JoinHandle<()>> {
+        Vec::new()
+    }
+
+    /// Starts them, and lets the faults of the options come and go.
+    async fn inject_faults(&mut self, options: &Options) -> Result<(), Violation>;
+
+    /// Waits until everybody serves who should, and no operation is in doubt any more because of a fault.
+    async fn heal(&mut self, context: &ClientContext) -> Result<QuietPeriod, Violation>;
+
+    /// Lets so many whole seconds pass.
+    async fn rest(&mut self, time: Duration) -> Result<(), Violation>;
+
+    /// Lets clients come to their end.
+    async fn wait_for(&mut self, work: impl Future<Output = ()> + Send + 'static) -> Result<(), Violation>;
+
+    /// Stops them in order.
+    async fn stop(&mut self) -> Result<(), Violation>;
+}
+
+/// A run from its beginning to its verdict.
+async fn play(
+    mut members: impl Members,
+    options: &Options,
+    trace: &Trace,
+    recorder: &Recorder,
+) -> Result<(), Violation> {
+    let context = ClientContext::new(options, members.worlds(), trace, recorder);
+    let clients = Clients::start(&context, || members.start_operators(&context));
+    members.inject_faults(options).await?;
     trace.line(|| "healed".to_owned());
-    world.recover().await?;
-    tokio::time::sleep(options.faults.slowest_call() + SETTLE).await;
-    let healed = recorder.begin();
-    for _ in 0..options.calm_seconds {
-        world.watch(Duration::from_secs(1)).await;
+    let quiet = members.heal(&context).await?;
+    members.rest(Duration::from_secs(options.calm_seconds)).await?;
+    members.wait_for(clients.end()).await?;
+    end(&mut members, &context, &quiet).await
+}
+
+/// Nobody writes any more: the members stop in order, and all oracles judge what is left.
+pub(crate) async fn end(
+    members: &mut impl Members,
+    context: &ClientContext,
+    quiet: &QuietPeriod,
+) -> Result<(), Violation> {
+    // Leases are judged up to here: once members stop, there may be nobody left who could end one.
+    let mut leases = context.leases.history();
+    if let Some(ledger) = members.worlds()[0].ledger() {
+        (leases.lives, leases.is_of_several) = (ledger.reigns(), true);
     }
-    is_over.store(true, Ordering::Relaxed);
-    for client in clients {
-        client.await.expect("a panic ends the run");
+    members.stop().await?;
+    for world in members.worlds() {
+        note_end(world.machine(), &context.trace);
     }
-    finish.at(recorder.history().operations.iter().map(newest).max().unwrap_or(1));
-    for watcher in watchers {
-        watcher.await.expect("a panic ends the run");
-    }
-    let leases = world.leases.history();
-    world.stop().await?;
-    world.check()?;
-    note_end(&machine, trace);
-    judge(options, &machine, (recorder, &watches, &archive), (&leases, &world.fullest()), healed)
+    judge(context, members.worlds(), &leases, quiet)
 }
 
 /// What the machine holds in the end stands for every byte that was ever written.
-pub(crate) fn note_end(machine: &Machine, trace: &Trace) {
+fn note_end(machine: &Machine, trace: &Trace) {
     let inner = machine.look();
     let mut crc = 0;
     for (key, value) in inner.tables().values().flatten() {
@@ -167,116 +184,37 @@ pub(crate) fn note_end(machine: &Machine, trace: &Trace) {
     trace.note(&[u64::from(crc)], || format!("the end: {crc:08x}"));
 }
 
-/// The revision that an operation was answered with.
-pub(crate) fn newest(operation: &Operation) -> i64 {
-    match &operation.outcome {
-        Outcome::Answered(answer) => durability::revision_of(answer),
-        _ => 1,
+impl Members for World {
+    fn worlds(&self) -> &[World] {
+        std::slice::from_ref(self)
     }
-}
 
-pub(crate) fn start_clients(
-    options: &Options,
-    ways: &Endpoints,
-    (trace, recorder): (&Trace, &Recorder),
-    is_over: &Arc<AtomicBool>,
-) -> Vec<madsim::task::JoinHandle<()>> {
-    let make = |id: u64| {
-        let ip = format!("10.0.1.{}", id + 1).parse().expect("an address");
-        let node = Handle::current().create_node().name(format!("client {id}")).ip(ip).build();
-        let client = Client::new(id, ways.link(options.kind), options, recorder.clone(), trace.clone());
-        node.spawn(client.run(Arc::clone(is_over)))
-    };
-    (0..options.load.clients).map(make).collect()
-}
-
-/// Somebody who defragments and takes snapshots, in some runs.
-pub(crate) fn start_archivist(
-    options: &Options,
-    ways: &Endpoints,
-    (trace, recorder): (&Trace, &Recorder),
-    (archive, is_over): (&TakenSnapshots, &Arc<AtomicBool>),
-) -> Option<madsim::task::JoinHandle<()>> {
-    (options.load.upkeep_millis > 0).then(|| {
-        let ip = "10.0.5.1".parse().expect("an address");
-        let node = Handle::current().create_node().name("archivist").ip(ip).build();
-        let link = ways.link(options.kind);
-        let archivist = SnapshotClient::new(link, options, archive.clone(), (recorder.clone(), trace.clone()));
-        node.spawn(archivist.run(Arc::clone(is_over)))
-    })
-}
-
-/// Somebody who makes room, if there may be too little of it.
-pub(crate) fn start_steward(
-    options: &Options,
-    ways: &Endpoints,
-    (trace, recorder): (&Trace, &Recorder),
-    is_over: &Arc<AtomicBool>,
-) -> Option<madsim::task::JoinHandle<()>> {
-    (options.member.quota_bytes > 0).then(|| {
-        let ip = "10.0.4.1".parse().expect("an address");
-        let node = Handle::current().create_node().name("steward").ip(ip).build();
-        let steward = QuotaClient::new(ways.link(options.kind), options, recorder.clone(), trace.clone());
-        node.spawn(steward.run(Arc::clone(is_over)))
-    })
-}
-
-pub(crate) fn start_holders(
-    options: &Options,
-    (ways, leases): (&Endpoints, &LeaseRecorder),
-    (trace, recorder): (&Trace, &Recorder),
-    is_over: &Arc<AtomicBool>,
-) -> Vec<madsim::task::JoinHandle<()>> {
-    let make = |id: u64| {
-        let ip = format!("10.0.2.{}", id - FIRST + 1).parse().expect("an address");
-        let node = Handle::current().create_node().name(format!("holder {id}")).ip(ip).build();
-        let records = (recorder.clone(), leases.clone());
-        let holder = Holder::new(id, ways.link(options.kind), options, records, trace.clone());
-        node.spawn(holder.run(Arc::clone(is_over)))
-    };
-    (FIRST..FIRST + options.load.holders).map(make).collect()
-}
-
-pub(crate) fn start_watchers(
-    options: &Options,
-    ways: &Endpoints,
-    (recorder, watches, trace): (&Recorder, &Watches, &Trace),
-    finish: &Finish,
-) -> Vec<madsim::task::JoinHandle<()>> {
-    let make = |id: u64| {
-        let ip = format!("10.0.3.{}", id + 1).parse().expect("an address");
-        let node = Handle::current().create_node().name(format!("watcher {id}")).ip(ip).build();
-        let records = (recorder.clone(), watches.clone(), trace.clone());
-        let watcher = Watcher::new(id, ways.link(options.kind), options, records);
-        node.spawn(watcher.run(finish.clone()))
-    };
-    (0..options.watch.clients).map(make).collect()
-}
-
-/// All oracles, over what the run left.
-pub(crate) fn judge(
-    options: &Options,
-    machine: &Machine,
-    (recorder, watches, archive): (&Recorder, &Watches, &TakenSnapshots),
-    (leases, fullest): (&LeaseHistory, &Fullest),
-    healed: u64,
-) -> Result<(), Violation> {
-    let snapshots = archive::read(&archive.taken())?;
-    let replayed = replay::replay(machine, &log_dir(&options.member), &snapshots)?;
-    let (history, rows) = heard::check(options, recorder, &replayed, (1, healed))?;
-    if options.member.quota_bytes > 0 {
-        let quotas = Quotas { bytes: &[options.member.quota_bytes], place_of: &|_| Some(0) };
-        quota::check(&history, &replayed.raised, &quotas)?;
+    async fn inject_faults(&mut self, options: &Options) -> Result<(), Violation> {
+        let faults = FaultSchedule::new(options.faults.clone(), options.seed, options.trouble_seconds, self);
+        faults.reign(self).await?;
+        self.machine().relieve();
+        Ok(())
     }
-    replay::check(machine, &replayed)?;
-    archive::check(&snapshots, &replayed.history)?;
-    let end = leases.lives.last().map_or(Duration::ZERO, |life| life.1);
-    lease::check(leases, machine.look().tables(), &rows, end)?;
-    watch::check(watches, &rows, replayed.compactions(), options.watch.limits.fragment_bytes)?;
-    bounds::check(options, fullest, &rows)?;
-    let calm = QuietPeriod::from(healed);
-    progress::check(&history, &calm)?;
-    latency::check(&history, &calm)?;
-    latency::watchers(options, watches, &history, &calm)?;
-    latency::holders(leases, history.sent_at(healed), &calm)
+
+    async fn heal(&mut self, context: &ClientContext) -> Result<QuietPeriod, Violation> {
+        self.recover().await?;
+        tokio::time::sleep(context.options.faults.slowest_call() + SETTLE).await;
+        Ok(QuietPeriod::from(context.recorder.begin()))
+    }
+
+    async fn rest(&mut self, time: Duration) -> Result<(), Violation> {
+        for _ in 0..time.as_secs() {
+            self.watch(Duration::from_secs(1)).await;
+        }
+        Ok(())
+    }
+
+    async fn wait_for(&mut self, work: impl Future<Output = ()> + Send + 'static) -> Result<(), Violation> {
+        work.await;
+        Ok(())
+    }
+
+    async fn stop(&mut self) -> Result<(), Violation> {
+        Self::stop(self).await
+    }
 }

@@ -1,4 +1,4 @@
-//! The page of the scoreboard as text: two tables, of which a hunt writes one and leaves the other as it is. A build that holds no bugs only tests it.
+//! The page of the scoreboard as text: four tables, of which a hunt writes one and leaves the others as they are. A build that holds no bugs only tests it.
 
 use std::collections::BTreeMap;
 
@@ -9,43 +9,65 @@ pub(crate) const UNKNOWN: &str = "-";
 /// Cells of a row.
 const CELLS: usize = 6;
 
-/// The page: the half that is hunted for, and the other one as it was.
+/// The page: the table that is hunted for, and the others as they were.
 pub(crate) struct ScoreboardPage {
-    /// The half of one member, or of several, that stays.
-    other: String,
+    /// What the page says before the first heading, and below each of [`HEADINGS`].
+    parts: [String; 4],
     /// Rows by the names of their bugs.
     pub(crate) rows: BTreeMap<String, String>,
     /// What stands behind them.
     notes: String,
 }
 
+/// The part that has the table of a kind.
+const fn part_of(kind: Kind) -> usize {
+    match kind {
+        Kind::Engine | Kind::Server => 0,
+        Kind::Cluster => 1,
+        Kind::Users => 2,
+        Kind::Services => 3,
+    }
+}
+
 impl ScoreboardPage {
     pub(crate) fn read(page: &str, kind: Kind) -> Self {
-        let (alone, together) = page.split_once(CLUSTERS).unwrap_or((page, ""));
-        let (mine, other) = if kind.is_of_several() { (together, alone) } else { (alone, together) };
+        let [clusters, users, locks] = HEADINGS;
+        let (rest, with_locks) = page.split_once(locks).unwrap_or((page, ""));
+        let (rest, with_users) = rest.split_once(users).unwrap_or((rest, ""));
+        let (alone, together) = rest.split_once(clusters).unwrap_or((rest, ""));
+        let parts = [alone, together, with_users, with_locks];
+        let mine = parts[part_of(kind)];
         let name =
             |row: &str| row.strip_prefix("| `").and_then(|row| row.split_once('`')).map(|(name, _)| name.to_owned());
         let rows = mine.lines().filter_map(|row| Some((name(row)?, whole(row)))).collect();
         let lines: Vec<&str> = mine.lines().collect();
         let behind = lines.iter().rposition(|line| line.starts_with('|')).map_or(lines.len(), |last| last + 1);
         let notes = lines[behind..].join("\n").trim().to_owned();
-        Self { other: other.trim().to_owned(), rows, notes }
+        Self { parts: parts.map(|part| part.trim().to_owned()), rows, notes }
     }
 
     /// The page, with the rows of these bugs, in this order.
     pub(crate) fn page(&self, kind: Kind, hunted: &[String]) -> String {
         let rows = hunted.iter().filter_map(|name| self.rows.get(name));
         let rows: String = rows.map(|row| format!("{row}\n")).collect();
-        let notes = if self.notes.is_empty() { String::new() } else { format!("\n{}\n", self.notes) };
-        let other = &self.other;
-        match (kind.is_of_several(), other.is_empty()) {
-            (true, true) => format!("{HEAD}\n{CLUSTERS}{CLUSTERS_HEAD}{rows}{notes}"),
-            (true, false) => format!("{other}\n\n{CLUSTERS}{CLUSTERS_HEAD}{rows}{notes}"),
-            (false, true) => format!("{HEAD}{rows}{notes}"),
-            (false, false) => format!("{HEAD}{rows}{notes}\n{CLUSTERS}\n{other}\n"),
+        let own = part_of(kind);
+        let mut parts = self.parts.clone();
+        parts[own] = format!("{}{rows}\n{}", HEADS[own], self.notes).trim().to_owned();
+        let [mut page, rest @ ..] = parts;
+        if page.is_empty() {
+            HEADS[0].trim().clone_into(&mut page);
         }
+        for (heading, part) in HEADINGS.iter().zip(rest).filter(|(_, part)| !part.is_empty()) {
+            page = format!("{page}\n\n{heading}\n{part}");
+        }
+        page + "\n"
     }
 }
+
+/// The headings of all tables but the first one.
+const HEADINGS: [&str; 3] = ["## Between members\n", "## Of rights\n", "## Of locks\n"];
+/// What each table begins with.
+const HEADS: [&str; 4] = [HEAD, CLUSTERS_HEAD, USERS_HEAD, LOCKS_HEAD];
 
 const HEAD: &str = "# Scoreboard: known bugs and what finds them
 
@@ -56,9 +78,22 @@ range. *Virtual time* is the median of their length together. *Commit* is the on
 |---|---|---|---|---|---|
 ";
 
-const CLUSTERS: &str = "## Between members\n";
 const CLUSTERS_HEAD: &str = "
 The same, looked for by cluster runs (`make mutants KIND=cluster`).
+
+| Bug | What it is | Seeds | Oracle | Virtual time | Commit |
+|---|---|---|---|---|---|
+";
+
+const USERS_HEAD: &str = "
+The same, looked for by runs with authentication (`make mutants KIND=users`).
+
+| Bug | What it is | Seeds | Oracle | Virtual time | Commit |
+|---|---|---|---|---|---|
+";
+
+const LOCKS_HEAD: &str = "
+The same, looked for by runs with clients that take locks (`make mutants KIND=services`).
 
 | Bug | What it is | Seeds | Oracle | Virtual time | Commit |
 |---|---|---|---|---|---|
@@ -78,23 +113,29 @@ mod tests {
 
     #[test]
     fn rows_from_before_they_had_a_commit_stay() {
-        let page = format!("# Scoreboard\n\n| Bug |\n|---|\n{OLDER}\n\nA note.\n\n{CLUSTERS}\n{OLDER}\n");
+        let [clusters, users, _] = HEADINGS;
+        let page = format!("# Scoreboard\n\n| Bug |\n|---|\n{OLDER}\n\nA note.\n\n{clusters}\n{OLDER}\n");
         let mut board = ScoreboardPage::read(&page, Kind::Engine);
         let hunted = "| `First` | a bug | not found in 9, 5 times of 5 | |  | c0ffee |".to_owned();
         board.rows.insert("First".to_owned(), hunted.clone());
         let page = board.page(Kind::Engine, &["First".to_owned(), "Second".to_owned()]);
-        let (mine, other) = page.split_once(CLUSTERS).expect("both tables");
+        let (mine, other) = page.split_once(clusters).expect("both tables");
         assert!(mine.contains(&format!("|\n{hunted}\n{OLDER} - |\n\nA note.\n")), "{mine}");
         assert_eq!(other.trim(), OLDER, "the other table stays as it is");
         // What was written is read.
         let again =
             ScoreboardPage::read(&page, Kind::Engine).page(Kind::Engine, &["First".to_owned(), "Second".to_owned()]);
         assert_eq!(again, page);
+        let mut board = ScoreboardPage::read(&page, Kind::Users);
+        board.rows.insert("Third".to_owned(), OLDER.replace("Second", "Third"));
+        let three = board.page(Kind::Users, &["Third".to_owned()]);
+        let (before, with_users) = three.split_once(users).expect("a third table");
+        assert_eq!((before.trim(), with_users.contains("`Third`")), (page.trim(), true));
     }
 
     #[test]
     fn every_row_has_the_cells_of_its_head() {
-        for head in [HEAD, CLUSTERS_HEAD] {
+        for head in HEADS {
             let lines: Vec<&str> = head.lines().filter(|line| line.starts_with('|')).collect();
             assert!(lines.iter().all(|line| line.matches('|').count() == CELLS + 1), "{lines:?}");
         }

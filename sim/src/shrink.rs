@@ -25,7 +25,7 @@ pub struct Broken {
     /// Which seed.
     pub seed: u64,
     /// What was taken away already.
-    pub less: Overrides,
+    pub overrides: Overrides,
     /// The bug in it, if somebody put one there.
     pub mutant: Option<Mutant>,
     /// The promise, and what shows it.
@@ -69,7 +69,7 @@ pub fn shrink_by(broken: &Broken, play: Play<'_>) -> Shrunk {
 
 /// What to try, in this order: first what makes all further attempts shorter.
 fn steps(broken: &Broken) -> Vec<(&'static str, Option<u64>)> {
-    let options = broken.less.of(broken.kind, broken.seed);
+    let options = broken.overrides.of(broken.kind, broken.seed);
     let mut steps = Vec::new();
     // How much is answered in the end is the very thing that this promise is about.
     let is_about_the_end = matches!(broken.violation.promise, Promise::Progress | Promise::Latency);
@@ -85,7 +85,7 @@ fn steps(broken: &Broken) -> Vec<(&'static str, Option<u64>)> {
         steps.extend([("clients", Some(2)), ("clients", Some(options.load.clients.div_ceil(2)))]);
     }
     steps.extend([("members", Some(3)), ("keys", Some(3)), ("value-bytes", Some(16)), ("rate", Some(50))]);
-    steps.extend([1, 2, 3].map(|less| ("trouble", Some(options.trouble_seconds.saturating_sub(less)))));
+    steps.extend([1, 2, 3].map(|fewer| ("trouble", Some(options.trouble_seconds.saturating_sub(fewer)))));
     steps
 }
 
@@ -96,24 +96,24 @@ impl Shrunk {
 
     /// Tries with so much less, as the dice fall and once as they might have fallen. Says whether the promise still breaks.
     fn attempt(&mut self, name: &'static str, number: Option<u64>, play: Play<'_>) -> bool {
-        let before = self.options(&self.broken.less);
-        let less = self.broken.less.and(name, number);
-        if !is_less(&self.options(&less), &before) {
+        let before = self.options(&self.broken.overrides);
+        let overrides = self.broken.overrides.and(name, number);
+        if !is_less(&self.options(&overrides), &before) {
             return false;
         }
         let other = self.broken.seed.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(self.attempts) >> 40;
-        self.still_breaks(less.clone(), play) || self.still_breaks(less.and("dice", Some(other)), play)
+        self.still_breaks(overrides.clone(), play) || self.still_breaks(overrides.and("dice", Some(other)), play)
     }
 
-    fn options(&self, less: &Overrides) -> Options {
-        less.of(self.broken.kind, self.broken.seed)
+    fn options(&self, overrides: &Overrides) -> Options {
+        overrides.of(self.broken.kind, self.broken.seed)
     }
 
-    fn still_breaks(&mut self, less: Overrides, play: Play<'_>) -> bool {
+    fn still_breaks(&mut self, overrides: Overrides, play: Play<'_>) -> bool {
         if self.is_spent() {
             return false;
         }
-        let options = self.options(&less);
+        let options = self.options(&overrides);
         let verdict = play(&options);
         self.attempts += 1;
         // A run that ended in a panic tells no time.
@@ -121,7 +121,7 @@ impl Shrunk {
         let Some(violation) = verdict.violation.filter(|violation| is_same(violation, &self.broken.violation)) else {
             return false;
         };
-        (self.broken.less, self.broken.violation) = (less, violation);
+        (self.broken.overrides, self.broken.violation) = (overrides, violation);
         true
     }
 }

@@ -8,11 +8,14 @@ use std::time::Duration;
 
 use detcd_io::store::online_copy::Chunk;
 use detcd_io::store::overlay::OverlayMax;
-use madsim::runtime::Handle;
+use madsim::task::JoinHandle;
 
+use crate::check::quiet_period::QuietPeriod;
 use crate::check::{Promise, Violation};
 use crate::clients::Client;
-use crate::clients::snapshots::{SnapshotClient, TakenSnapshots};
+use crate::clients::context::ClientContext;
+use crate::clients::snapshots::SnapshotClient;
+use crate::clients::start::spawn_on_node;
 use crate::cluster::options::ClusterOptions;
 use crate::machine::{At, Crash, CrashPoint, Machine, Side};
 use crate::mutants::Mutant;
@@ -20,8 +23,8 @@ use crate::options::{
     Batch, ELECTION_MILLIS, Faults, Kind, Load, MemberOptions, Options, PATIENCE_MILLIS, Slow, Steps, Values,
     WatchLoad, Weights,
 };
-use crate::record::{Lines, Recorder, Trace, Watches};
-use crate::run::{judge, on_thread};
+use crate::record::{Lines, Recorder, Trace};
+use crate::run::{end, on_thread};
 use crate::world::World;
 
 /// Operations before the second crash.
@@ -81,6 +84,7 @@ pub fn scenario(log_apart: bool) -> Options {
             rot: 0,
         },
         cluster: ClusterOptions::ONE,
+        lockers: 0,
     }
 }
 
@@ -130,17 +134,13 @@ pub(crate) fn fate(point: Option<CrashPoint>) -> u64 {
 
 async fn acts(options: &Options, mutant: Option<Mutant>, points: Points, trace: Trace) -> Result<Played, Violation> {
     let fate = fate(points.first) ^ fate(points.again) << 32;
-    let machine = Machine::new(options.seed, fate, trace.clone());
-    let recorder = Recorder::default();
+    let machine = Machine::new(options.seed, fate, trace.clone(), Recorder::default());
     let mut world = World::new(options, machine.clone(), mutant);
+    let context = ClientContext::new(options, std::slice::from_ref(&world), &trace, &Recorder::default());
     machine.crash_at(points.first);
     machine.crash_again_at(points.again);
-    let link = world.ways().link(options.kind);
-    let client = |id: u64| Client::new(id, link.clone(), options, recorder.clone(), trace.clone());
-    let (archive, records) = (TakenSnapshots::default(), (recorder.clone(), trace.clone()));
-    let archivist = SnapshotClient::new(link.clone(), options, archive.clone(), records);
-    let archivist = after_a_moment(archivist.run_once());
-    let start = accompany(&mut world, client(0), FIRST_ACT).await?;
+    let archivist = after_a_moment(SnapshotClient::new(&context).run_once());
+    let start = accompany(&mut world, Client::new(0, &context), FIRST_ACT).await?;
     drop(archivist);
     let calls = machine.calls();
     machine.crash_at(None);
@@ -148,25 +148,15 @@ async fn acts(options: &Options, mutant: Option<Mutant>, points: Points, trace: 
     world.crash(Crash::PowerCut).await;
     world.check()?;
     world.recover().await?;
-    let healed = recorder.begin();
-    accompany(&mut world, client(1), SECOND_ACT).await?;
-    world.stop().await?;
-    world.check()?;
-    judge(
-        options,
-        &machine,
-        (&recorder, &Watches::default(), &archive),
-        (&world.leases.history(), &world.fullest()),
-        healed,
-    )?;
+    let quiet = QuietPeriod::from(context.recorder.begin());
+    accompany(&mut world, Client::new(1, &context), SECOND_ACT).await?;
+    end(&mut world, &context, &quiet).await?;
     Ok(Played { calls, start })
 }
 
 /// Somebody beside the clients, a little later than they.
-fn after_a_moment(work: impl Future<Output = ()> + Send + 'static) -> madsim::task::JoinHandle<()> {
-    let ip = "10.0.5.1".parse().expect("an address");
-    let node = Handle::current().create_node().name("archivist").ip(ip).build();
-    node.spawn(async {
+fn after_a_moment(work: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+    spawn_on_node("archivist", (5, 1), async {
         tokio::time::sleep(MOMENT).await;
         work.await;
     })
@@ -177,9 +167,7 @@ async fn accompany(world: &mut World, client: Client, operations: u64) -> Result
     world.recover().await?;
     let (mut down, mut start) = (None, 0);
     let id = client.id();
-    let ip = format!("10.0.1.{}", id + 1).parse().expect("an address");
-    let node = Handle::current().create_node().name(format!("client {id}")).ip(ip).build();
-    let mut working = node.spawn(client.run_some(operations));
+    let mut working = spawn_on_node(&format!("client {id}"), (1, id + 1), client.run_some(operations));
     for _ in 0..2_000 {
         tokio::select! {
             biased;

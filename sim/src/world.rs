@@ -4,7 +4,7 @@
 //! every operation has to be answered: that is progress. At the end the member stops in order, so that nothing is left above the store.
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use detcd_core::ids::MemberId;
@@ -19,8 +19,9 @@ use detcd_io::wal::WalError;
 use detcd_server::compose::lease_rules;
 use detcd_server::config::{self, Config};
 use madsim::runtime::{Handle, NodeHandle};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
+use crate::check::consensus::Ledger;
 use crate::check::{Promise, Violation};
 use crate::clients::link::Endpoints;
 use crate::cluster::node_config::{NodeConfig, ip};
@@ -29,7 +30,7 @@ use crate::leases::LeaseRecorder;
 use crate::life::{Given, News, Running, live};
 use crate::machine::{Crash, Machine};
 use crate::mutants::Mutant;
-use crate::options::{MemberOptions, Options, chance};
+use crate::options::{MemberOptions, Options, chance, dice_of};
 use crate::orders::{Order, Standing};
 use crate::timeline::{Stage, TraceEvent};
 
@@ -56,12 +57,6 @@ pub fn address(place: usize) -> SocketAddr {
     SocketAddr::new(ip(place), CLIENT_PORT)
 }
 
-/// The place of the log for these options.
-#[must_use]
-pub fn log_dir(options: &MemberOptions) -> PathBuf {
-    if options.log_apart { PathBuf::from(LOG_APART) } else { Path::new(DATA_DIR).join("member/wal") }
-}
-
 /// The configuration, read as the binary reads it.
 #[must_use]
 pub fn configure(options: &MemberOptions) -> Config {
@@ -79,6 +74,8 @@ pub(crate) fn configure_as(options: &MemberOptions, who: &[String]) -> Config {
         format!("--backend-batch-interval={}ms", options.batch.millis),
         format!("--backend-batch-limit={}", options.batch.operations),
         format!("--election-timeout={}", options.election_millis),
+        // The least that there is: what it is for takes time that only costs here.
+        "--bcrypt-cost=4".to_owned(),
     ]
     .into();
     words.extend_from_slice(who);
@@ -109,11 +106,14 @@ pub(crate) fn limited(mut config: Config, options: &Options, place: usize) -> Co
     config.store.overlay_max = options.member.overlay_max;
     let drift = options.cluster.clocks.drift;
     if drift > 0 {
-        let mut dice = Entropy::seeded(options.seed ^ 0x6472_6966_7400 ^ place as u64);
+        let mut dice = dice_of(options.seed ^ place as u64, "drift\0");
         let micros = config.raft.heartbeat.as_micros() as u64;
         config.raft.heartbeat = Duration::from_micros(micros * dice.draw(1_000 - drift, 1_000 + drift) / 1_000);
     }
     config.watch.progress_interval = Duration::from_millis(load.progress_millis);
+    if let Some(users) = options.users() {
+        config.auth.token_ttl = Duration::from_secs(users.token_seconds);
+    }
     config
 }
 
@@ -139,7 +139,6 @@ pub struct World {
     node: NodeHandle,
     dice: Entropy,
     talk: Talk,
-    stop: Option<oneshot::Sender<()>>,
     state: State,
     pub(crate) standing: Standing,
     /// What happens to leases, and to the member as far as that matters to them.
@@ -198,9 +197,8 @@ impl World {
             options: options.clone(),
             given: Given { mutant, kind: options.kind, ways: Endpoints::default(), gauges, seat },
             node: Handle::current().create_node().name(name).ip(ip).build(),
-            dice: Entropy::seeded(options.seed ^ 0x0077_6f72_6c64 ^ salt << 40),
+            dice: dice_of(options.seed ^ salt << 40, "world"),
             talk: Talk { news, tell, orders, operator },
-            stop: None,
             state: State::Down,
             standing: if is_idle { Standing::Idle } else { Standing::Wanted },
             leases: LeaseRecorder::default(),
@@ -247,15 +245,27 @@ impl World {
         self.machine.look().trace.show(|| TraceEvent::Stage(stage));
     }
 
-    /// Whether the member serves.
+    /// Whether the member serves, and goes on with it.
     #[must_use]
     pub fn is_serving(&self) -> bool {
-        self.state == State::Serving
+        self.state == State::Serving && !self.machine.is_ending()
     }
 
     /// The way of orders.
     pub(crate) fn operator(&self) -> mpsc::UnboundedSender<Order> {
         self.talk.operator.clone()
+    }
+
+    /// Where its log is.
+    #[must_use]
+    pub fn log_dir(&self) -> &Path {
+        &self.config.data.places.wal_dir
+    }
+
+    /// What was seen of all members, if there are several.
+    #[must_use]
+    pub fn ledger(&self) -> Option<&Ledger> {
+        self.given.seat.as_ref().map(|seat| &seat.ledger)
     }
 
     /// Its place in a cluster.
@@ -307,17 +317,15 @@ impl World {
         self.machine.look().recorder.begin_life();
         self.machine.look().trace.line(|| "start".to_owned());
         self.film(Stage::Starting);
-        let (stop, stopped) = oneshot::channel();
         let settings = self.settings();
         let (config, tell, seed) = (self.config.clone(), self.talk.tell.clone(), self.dice.draw(0, u64::MAX));
         let (given, node) = (self.given.clone(), self.node.clone());
         let wall_millis = self.wall_millis();
         self.node.spawn(async move {
-            let running = Running { seed, wall_millis, given, node, stopped, tell: tell.clone() };
+            let running = Running { seed, wall_millis, given, node, tell: tell.clone() };
             let news = live(life, settings, config, running).await;
             let _ = tell.send(news);
         });
-        self.stop = Some(stop);
         self.state = State::Starting;
     }
 
@@ -344,8 +352,6 @@ impl World {
             raft,
             leases,
             gathered_rows_max: self.options.member.steps.gathered_rows,
-            #[cfg(mutants)]
-            mutant: None,
         };
         crate::mutants::infect(start, self.given.mutant)
     }
@@ -461,7 +467,7 @@ impl World {
 
     /// Nothing runs: what is on the disk must fit together.
     fn after_crash(&mut self) {
-        let covers = crate::check::replay::covers(&self.machine, &self.config.data.places.wal_dir);
+        let covers = crate::check::replay::covers(&self.machine, self.log_dir());
         self.violation = self.violation.take().or_else(|| covers.err());
     }
 
@@ -483,10 +489,10 @@ impl World {
 
     /// Stops the member in order and waits for its end.
     pub async fn stop(&mut self) -> Result<(), Violation> {
-        drop(self.stop.take());
+        self.machine.crash(Crash::Stop);
         for _ in 0..60 {
             if !self.is_up() {
-                return Ok(());
+                return self.check();
             }
             self.watch(Duration::from_secs(1)).await;
         }

@@ -9,15 +9,15 @@
 #  * Rare turns, each of which a test of core takes:
 #      raft/snapshot.rs            a snapshot that is known, too old, or overtaken by the next: one is hardly ever sent twice
 #      raft/read.rs, forward.rs    more than 65 536 reads wait: clients have one request each under way
-#      raft/change.rs              a snapshot arrives while a change is carried out; patience ends while one is installed: that takes milliseconds
+#      raft/conf_change.rs           a snapshot arrives while a change is carried out; patience ends while one is installed: that takes milliseconds
 #      raft/replicate.rs           whoever needs a snapshot was not heard of since: it is sent nothing more that could find out
 #      raft/restored.rs            a torn end took the newest term and left its entries: power has to go in that very write
-#      lease/keeper.rs             leadership is lost while it is proved: a proof takes a millisecond or two
+#      lease/lessor.rs             leadership is lost while it is proved: a proof takes a millisecond or two
 #      lease/table.rs              a lease goes ahead of its keys: apply deletes the keys first
 #      watch/mod.rs                a client has chosen the next watcher's number: those of runs begin at a million
 #      mvcc/range.rs, stream.rs    a sorted range of more than 1 024 keys, a chunk of several turns: runs have some hundred keys
-#      mvcc/draft.rs, txn.rs, validate.rs   a put keeps a part of what its own transaction wrote or deleted; a key is written twice on two levels
-#      mvcc/span.rs, hash.rs       a single key walked like a range; a row beyond the hashed revision
+#      mvcc/pending_writes.rs, txn.rs, validate.rs   a put keeps a part of what its own transaction wrote or deleted; a key is written twice on two levels
+#      mvcc/key_range.rs, hash.rs       a single key walked like a range; a row beyond the hashed revision
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 

@@ -1,19 +1,28 @@
-//! A leader that is removed makes room: nobody has to notice first that it is silent.
+//! A leader that is told to end, or that is removed, makes room: nobody has to notice first that it is silent.
 #![cfg(madsim)]
 
 use std::time::Duration;
 
-use detcd_sim::cluster::departure::play;
+use detcd_sim::cluster::departure::{Departure, play};
 use detcd_sim::record::Lines;
 
 /// Half of the shortest election timeout.
 const LONGEST: Duration = Duration::from_millis(500);
 
+fn writes_go_on(departure: Departure) {
+    let play = |seed| (seed, play(seed, departure, None, Lines::Forget).expect("every promise is kept"));
+    let stalls: Vec<(u64, Duration)> = (1..=60).map(play).collect();
+    let late: Vec<_> = stalls.iter().filter(|(_, stall)| LONGEST <= *stall).collect();
+    assert!(late.is_empty(), "in {} of {} runs nobody could write for long: {late:?}", late.len(), stalls.len());
+}
+
+#[test]
+fn writes_go_on_when_the_leader_is_told_to_end() {
+    writes_go_on(Departure::Stopped);
+}
+
 /// Once the others did not listen any more to a leader whose removal they had applied before it had, and its last word, by which another one leads at once, was lost.
 #[test]
 fn writes_go_on_when_the_leader_is_removed_by_another_member() {
-    let stalls: Vec<(u64, Duration)> =
-        (1..=60).map(|seed| (seed, play(seed, None, Lines::Forget).expect("every promise is kept"))).collect();
-    let late: Vec<_> = stalls.iter().filter(|(_, stall)| LONGEST <= *stall).collect();
-    assert!(late.is_empty(), "in {} of {} runs nobody could write for long: {late:?}", late.len(), stalls.len());
+    writes_go_on(Departure::Removed);
 }

@@ -29,7 +29,7 @@ check() {
 }
 
 for kind in cluster engine; do
-  make --no-print-directory sim KIND=$kind SEED=1 N=1 LESS=trouble=12 REPORT=1
+  make --no-print-directory sim KIND=$kind SEED=1 N=1 OVERRIDES=trouble=12 REPORT=1
   check "target/sim/$kind-1.html" 0
 done
 

@@ -20,26 +20,26 @@ const SHORT: &str = "trouble=6,calm=2";
 
 struct Filmed {
     options: Options,
-    less: Overrides,
+    overrides: Overrides,
     verdict: Verdict,
     shots: Vec<TimelineEntry>,
     history: History,
 }
 
 fn film(kind: Kind, seed: u64) -> Filmed {
-    let less = Overrides::parse(SHORT).unwrap();
-    let options = less.of(kind, seed);
+    let overrides = Overrides::parse(SHORT).unwrap();
+    let options = overrides.of(kind, seed);
     let (film, recorder) = (Timeline::default(), Recorder::default());
     let verdict = run_into(&options, None, &Trace::filmed(film.clone()), &recorder);
     let history = recorder.history().clone();
-    Filmed { options, less, verdict, shots: film.shots(), history }
+    Filmed { options, overrides, verdict, shots: film.shots(), history }
 }
 
 impl Filmed {
     fn page(&self) -> String {
         page(&Source {
             options: &self.options,
-            less: &self.less,
+            overrides: &self.overrides,
             seed: self.options.seed,
             mutant: None,
             commit: "c0ffee",
@@ -123,7 +123,7 @@ fn skip_json(text: &str) -> &str {
                 match letters.next().expect("a text ends") {
                     (_, '\\') => drop(letters.next()),
                     (at, '"') => return &text[at + 2..],
-                    (_, letter) => assert!(!letter.is_control() && letter != '<', "{letter:?} in a text"),
+                    (_, letter) => assert!(' ' <= letter && letter != '<', "{letter:?} in a text"),
                 }
             }
         }
@@ -152,7 +152,7 @@ fn a_page_is_whole_and_tells_what_broke() {
         assert!(page.len() <= PAGE_BYTES_MAX);
         assert!(page.contains("it &lt;/script&gt; &lt;b&gt;broke &amp; that's it"), "the violation, as text");
         assert!(page.contains("Linear is broken") && page.contains("c0ffee"));
-        let command = format!("make sim KIND={} SEED=3 N=1 LESS={SHORT}", kind.word());
+        let command = format!("make sim KIND={} SEED=3 N=1 OVERRIDES={SHORT}", kind.word());
         assert!(page.contains(&command), "the line that repeats it");
         for place in 0..filmed.options.cluster.places() {
             assert!(page.contains(&format!("data-member=\"{place}\"")), "{kind:?} member {place}");
@@ -269,7 +269,7 @@ fn a_page_has_a_bound_and_keeps_what_is_near() {
 
 #[test]
 fn kinds_do_not_share_pages() {
-    let subject = |kind| Subject { kind, less: Overrides::nothing(), mutant: None, commit: String::new() };
+    let subject = |kind| Subject { kind, overrides: Overrides::nothing(), mutant: None, commit: String::new() };
     let pages: BTreeSet<_> = Kind::ALL.into_iter().map(|kind| subject(kind).page(9)).collect();
     assert_eq!(pages.len(), Kind::ALL.len());
     assert!(pages.contains(Path::new("target/sim/cluster-9.html")), "as docs/simulation.md says: {pages:?}");
@@ -278,8 +278,8 @@ fn kinds_do_not_share_pages() {
 #[test]
 fn a_history_has_a_line_for_each_operation() {
     let directory = std::env::temp_dir().join(format!("detcd-history-{}", std::process::id()));
-    let less = Overrides::parse(SHORT).unwrap();
-    let subject = Subject { kind: Kind::Engine, less, mutant: None, commit: "c0ffee".to_owned() };
+    let overrides = Overrides::parse(SHORT).unwrap();
+    let subject = Subject { kind: Kind::Engine, overrides, mutant: None, commit: "c0ffee".to_owned() };
     let broken = Wanted { history: Some(directory.clone()), only_broken: true, ..Wanted::default() };
     let (verdict, made) = subject.play(5, Lines::Forget, &broken).unwrap();
     assert_eq!((verdict.violation, made.len()), (None, 0), "a run that keeps every promise");
@@ -309,8 +309,8 @@ fn words_take_something_away_and_are_written_as_they_are_read() {
     for wrong in ["crash", "clients", "clients=", "clients=two", "crashes=1", "dice=-1"] {
         assert!(Overrides::parse(wrong).is_err(), "{wrong}");
     }
-    let changes = |less: &Overrides| {
-        Kind::ALL.into_iter().any(|kind| (0..300).any(|seed| less.of(kind, seed) != Options::draw(kind, seed)))
+    let changes = |overrides: &Overrides| {
+        Kind::ALL.into_iter().any(|kind| (0..300).any(|seed| overrides.of(kind, seed) != Options::draw(kind, seed)))
     };
     for word in WORDS {
         assert!(changes(&Overrides::nothing().and(word, None)), "{word} takes nothing away");
@@ -328,12 +328,14 @@ fn shrinking_keeps_what_the_promise_needs() {
     let breaks = |options: &Options| {
         options.faults.crash_millis > 0 && options.load.clients >= 2 && options.trouble_seconds > 11
     };
-    let less = Overrides::nothing();
+    let overrides = Overrides::nothing();
     let seed = (1..)
-        .find(|seed| breaks(&less.of(Kind::Cluster, *seed)) && less.of(Kind::Cluster, *seed).cluster.members == 5)
+        .find(|seed| {
+            breaks(&overrides.of(Kind::Cluster, *seed)) && overrides.of(Kind::Cluster, *seed).cluster.members == 5
+        })
         .unwrap();
     let violation = |promise| Violation::new(promise, "seen".to_owned());
-    let broken = Broken { kind: Kind::Cluster, seed, less, mutant: None, violation: violation(Promise::Linear) };
+    let broken = Broken { kind: Kind::Cluster, seed, overrides, mutant: None, violation: violation(Promise::Linear) };
     let mut runs = 0;
     let shrunk = shrink_by(&broken, &mut |options| {
         runs += 1;
@@ -342,20 +344,30 @@ fn shrinking_keeps_what_the_promise_needs() {
         Verdict { seed, violation: Some(violation(promise)), hash: 0, operations: 0, seconds: 1 }
     });
     assert_eq!(runs, shrunk.attempts);
-    let options = shrunk.broken.less.of(Kind::Cluster, seed);
-    assert!(breaks(&options), "{}", shrunk.broken.less);
-    assert_eq!((options.load.clients, options.cluster.members, options.load.keys), (2, 3, 3), "{}", shrunk.broken.less);
-    assert!(options.trouble_seconds <= 14, "{}", shrunk.broken.less);
+    let options = shrunk.broken.overrides.of(Kind::Cluster, seed);
+    assert!(breaks(&options), "{}", shrunk.broken.overrides);
+    assert_eq!(
+        (options.load.clients, options.cluster.members, options.load.keys),
+        (2, 3, 3),
+        "{}",
+        shrunk.broken.overrides
+    );
+    assert!(options.trouble_seconds <= 14, "{}", shrunk.broken.overrides);
     assert_eq!((options.watch.clients, options.load.holders, options.faults.pause_millis), (0, 0, 0));
     // The line that is printed is the run.
-    assert_eq!(Overrides::parse(&shrunk.broken.less.to_string()).unwrap().of(Kind::Cluster, seed), options);
+    assert_eq!(Overrides::parse(&shrunk.broken.overrides.to_string()).unwrap().of(Kind::Cluster, seed), options);
 }
 
 #[test]
 fn shrinking_has_an_end() {
     let violation = Violation::new(Promise::Linear, "seen".to_owned());
-    let broken =
-        Broken { kind: Kind::Cluster, seed: 1, less: Overrides::nothing(), mutant: None, violation: violation.clone() };
+    let broken = Broken {
+        kind: Kind::Cluster,
+        seed: 1,
+        overrides: Overrides::nothing(),
+        mutant: None,
+        violation: violation.clone(),
+    };
     let mut seconds = 0;
     let shrunk = shrink_by(&broken, &mut |options| {
         seconds += 400;
@@ -367,8 +379,12 @@ fn shrinking_has_an_end() {
 
 #[test]
 fn what_cannot_be_written_is_an_error_that_names_the_file() {
-    let subject =
-        Subject { kind: Kind::Engine, less: Overrides::parse(SHORT).unwrap(), mutant: None, commit: String::new() };
+    let subject = Subject {
+        kind: Kind::Engine,
+        overrides: Overrides::parse(SHORT).unwrap(),
+        mutant: None,
+        commit: String::new(),
+    };
     let wanted = Wanted { history: Some("/proc/nope".into()), ..Wanted::default() };
     let error = subject.play(5, Lines::Forget, &wanted).unwrap_err();
     assert!(error.to_string().starts_with("cannot write /proc/nope: "), "{error}");
@@ -376,18 +392,26 @@ fn what_cannot_be_written_is_an_error_that_names_the_file() {
 
 #[test]
 fn the_line_of_two_plays_that_differ_plays_twice() {
-    let subject =
-        Subject { kind: Kind::Cluster, less: Overrides::parse(SHORT).unwrap(), mutant: None, commit: String::new() };
+    let subject = Subject {
+        kind: Kind::Cluster,
+        overrides: Overrides::parse(SHORT).unwrap(),
+        mutant: None,
+        commit: String::new(),
+    };
     let violation = |promise| Violation::new(promise, "seen".to_owned());
-    let line = format!("make sim KIND=cluster SEED=9 N=1 LESS={SHORT}");
+    let line = format!("make sim KIND=cluster SEED=9 N=1 OVERRIDES={SHORT}");
     assert_eq!(subject.repeat(9, &violation(Promise::Determinism)), format!("{line} TWICE=1"));
     assert_eq!(subject.repeat(9, &violation(Promise::Linear)), line);
 }
 
 #[test]
 fn a_failure_that_does_not_come_again_is_not_drawn() {
-    let subject =
-        Subject { kind: Kind::Engine, less: Overrides::parse(SHORT).unwrap(), mutant: None, commit: String::new() };
+    let subject = Subject {
+        kind: Kind::Engine,
+        overrides: Overrides::parse(SHORT).unwrap(),
+        mutant: None,
+        commit: String::new(),
+    };
     for (promise, what) in [(Promise::Determinism, "TWICE=1 TRACE=1"), (Promise::Linear, "keeps every promise")] {
         let lines = subject.explain(5, &Violation::new(promise, "seen".to_owned()), &Wanted::default()).unwrap();
         assert!(lines.len() == 1 && lines[0].contains(what), "{lines:?}");
@@ -397,8 +421,12 @@ fn a_failure_that_does_not_come_again_is_not_drawn() {
 
 #[test]
 fn what_is_less_already_is_drawn_once_and_not_shrunk() {
-    let subject =
-        Subject { kind: Kind::Engine, less: Overrides::parse(SHORT).unwrap(), mutant: None, commit: String::new() };
+    let subject = Subject {
+        kind: Kind::Engine,
+        overrides: Overrides::parse(SHORT).unwrap(),
+        mutant: None,
+        commit: String::new(),
+    };
     let drawn = Wanted { report: true, ..Wanted::default() };
     let violation = Violation::new(Promise::Linear, "seen".to_owned());
     assert_eq!(subject.explain(5, &violation, &drawn).unwrap(), Vec::<String>::new());

@@ -34,6 +34,18 @@ fn a_lease_waits_for_its_renewal_under_a_slow_disk() {
     assert_eq!(verdict.violation, None);
 }
 
+/// What runs were before some clients took locks.
+fn without_locks() -> Overrides {
+    Overrides::parse("locks").expect("the word is known")
+}
+
+/// A lease ended while the members were being stopped: the leader, alone by then, could not revoke it.
+#[test]
+fn nobody_ends_a_lease_in_a_cluster_that_stops() {
+    let verdict = run(&without_locks().of(Kind::Services, 1_797_920_737), None, Lines::Forget);
+    assert_eq!(verdict.violation, None);
+}
+
 /// A commit that began on a slow disk a moment before everything was healed, on a store that had just been full, took longer than clients were given.
 #[test]
 fn a_slow_commit_may_outlast_the_trouble() {
@@ -51,7 +63,7 @@ fn watchers_of_whole_servers_get_the_time_that_they_need() {
         (Kind::Services, 72_191),
         (Kind::Services, 81_067),
     ] {
-        let verdict = run(&Options::draw(kind, seed), None, Lines::Forget);
+        let verdict = run(&without_locks().of(kind, seed), None, Lines::Forget);
         assert_eq!(verdict.violation, None, "{kind:?} run {seed}");
     }
 }

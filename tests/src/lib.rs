@@ -5,8 +5,9 @@
 //! an obvious one. *Models* let Stateright walk all interleavings of the shipping engine within bounds, and each is shown
 //! to fail on engines that carry a known bug (`--cfg mutants`).
 //!
-//! Reading order: [`disk`] (a log file that can lose what was not synced), [`script`] (the conversations), [`apply`] (what requests should come to).
+//! Reading order: [`disk`] (a log file that can lose what was not synced), [`script`] (the conversations), [`apply`] (what requests should come to), [`seeds`] (what the fuzzers begin with).
 
 pub mod apply;
 pub mod disk;
 pub mod script;
+pub mod seeds;

@@ -6,6 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use detcd_core::auth::AuthInfo;
 use detcd_core::ids::Ticket;
 use detcd_io::codec::entry::{self, Field};
 use detcd_io::codec::fuzz::{commands, input};
@@ -20,7 +21,7 @@ fn seeds() -> PathBuf {
 }
 
 fn payload(field: Field, message: &impl prost::Message) -> Bytes {
-    entry::encode(Ticket(7), field, message)
+    entry::encode(Ticket(7), AuthInfo::default(), field, message)
 }
 
 fn put(key: &'static str, value: &'static str, lease: i64) -> pb::PutRequest {

@@ -6,8 +6,8 @@
 use bytes::Bytes;
 use detcd_core::ids::{Index, MemberId, Term, Ticket};
 use detcd_core::raft::{
-    Cause, Change, Config, Configuration, Effect, Effects, Entry, EntryKind, Input, LogPosition, Message, Proposal,
-    Raft, Snapshot, Timer,
+    Cause, Change, Config, Configuration, Effect, Effects, Entry, EntryKind, Ignored, Input, LogLost, LogPosition,
+    Message, Proposal, Raft, Received, Snapshot, Timer,
 };
 use detcd_tests::disk::first_life;
 use proptest::prelude::*;
@@ -147,8 +147,28 @@ struct Shell {
 impl Shell {
     fn step(&mut self, input: Input) {
         let commit = self.raft.commit();
-        self.raft.step(input, &mut self.effects);
+        match input {
+            Input::Received { from, message } => self.receive(from, message),
+            input => self.raft.step(input, &mut self.effects),
+        }
         assert!(commit <= self.raft.commit());
+    }
+
+    /// Takes a message both ways: they do the same, and what `receive` returns stands among the effects as well.
+    fn receive(&mut self, from: MemberId, message: Message) {
+        let (mut twin, mut effects) = (self.raft.clone(), Effects::new());
+        twin.step(Input::Received { from, message: message.clone() }, &mut effects);
+        let fresh = self.effects.len();
+        let received = self.raft.receive(from, message, &mut self.effects);
+        assert_eq!((&twin, &effects[..]), (&self.raft, &self.effects[fresh..]));
+        let is_lost = |effect: &Effect| matches!(effect, Effect::Ignored { why: Ignored::CommitBeyondLog, .. });
+        let is_accepted = |effect: &Effect| matches!(effect, Effect::Append(write) if write.snapshot.is_some());
+        let expected = match effects.iter().any(is_accepted) {
+            _ if effects.iter().any(is_lost) => Err(LogLost { leader: from }),
+            true => Ok(Received::SnapshotAccepted),
+            false => Ok(Received::Handled),
+        };
+        assert_eq!(received, expected);
     }
 
     /// Carries out what is asked for, and what follows from that.

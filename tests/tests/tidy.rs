@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// Functions longer than 70 lines. May only go down.
 const LONG_FUNCTIONS_ALLOWED: usize = 0;
@@ -151,6 +152,7 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
             "server/src/run.rs",
             "server/src/log/rotate.rs",
             "server/src/transport/resolver.rs",
+            "server/src/transport/tls/reload.rs",
             "server/src/process/signals.rs",
             "server/src/process/worker_threads.rs",
         ],
@@ -161,6 +163,7 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
     ("HashSet", &["core", "io"], &[]),
     ("Instant::now", &["core"], &[]),
     ("SystemTime", &["core", "io"], &["io/src/clock.rs"]),
+    ("TcpStream", &["server"], &["server/src/transport/sockets.rs"]),
     ("thread_rng", &["core", "io", "server", "sim"], &[]),
     ("rand::random", &["core", "io", "server", "sim"], &[]),
     ("println!", &["core", "io", "server"], &["core/examples/explore.rs"]),
@@ -274,6 +277,46 @@ fn code_and_verbs_name_only_pages_that_exist() {
         }
     }
     assert_eq!(missing, Vec::<String>::new());
+}
+
+/// `a/{b,c}.rs` as a shell takes it.
+fn expanded(pattern: &str) -> Vec<String> {
+    let Some((before, rest)) = pattern.split_once('{') else { return vec![pattern.to_owned()] };
+    let (names, after) = rest.split_once('}').unwrap();
+    names.split(',').flat_map(|name| expanded(&format!("{before}{name}{after}"))).collect()
+}
+
+#[test]
+fn scripts_name_only_sources_that_exist() {
+    let packages = ["core/src", "io/src", "server/src"];
+    for script in ["fuzz/coverage.sh", "sim/tests/coverage.sh"] {
+        let text = fs::read_to_string(root().join(script)).unwrap();
+        let lines = text.lines().filter(|line| !line.starts_with('#'));
+        let words = lines.flat_map(str::split_whitespace).map(|word| word.trim_end_matches(')'));
+        let named: Vec<_> =
+            words.filter(|word| packages.iter().any(|package| word.starts_with(package))).flat_map(expanded).collect();
+        assert!(!named.is_empty(), "{script}");
+        let missing: Vec<_> = named.iter().filter(|name| !root().join(name).exists()).collect();
+        assert_eq!(missing, Vec::<&String>::new(), "{script}");
+    }
+}
+
+/// What a verb would do with these variables.
+fn dry_run(words: &[&str]) -> String {
+    let output = Command::new("make").arg("-n").args(words).current_dir(root()).output().unwrap();
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[test]
+fn simulated_runs_do_what_was_asked_and_nothing_more() {
+    let plain = dry_run(&["sim"]);
+    assert!(plain.contains("--kind engine"), "{plain}");
+    for word in ["--report", "--trace", "--history", "--overrides", "--check-determinism", "--mutant"] {
+        assert!(!plain.contains(word), "{word} in {plain}");
+    }
+    for variable in ["OVERRIDES", "LESS"] {
+        assert!(dry_run(&["sim", &format!("{variable}=crashes")]).contains("--overrides crashes"), "{variable}");
+    }
 }
 
 #[test]

@@ -54,10 +54,7 @@ pub(super) fn apply(alarms: &Alarms, request: &AlarmRequest) -> Step {
     let alarm = Alarm { member: request.member, kind: request.alarm };
     let answer = |listed: Vec<Alarm>| Step::answer(Reply::Alarms(listed));
     match request.action {
-        AlarmAction::Get => {
-            let wanted = |found: &Alarm| alarm.kind == AlarmKind::None || found.kind == alarm.kind;
-            answer(alarms.iter().filter(wanted).collect())
-        }
+        AlarmAction::Get => answer(alarms.of_kind(alarm.kind).collect()),
         AlarmAction::Activate if alarm.kind == AlarmKind::None => answer(Vec::new()),
         AlarmAction::Activate if alarms.contains(alarm) => answer(vec![alarm]),
         AlarmAction::Activate => changed(alarm, Write::AlarmRaised(alarm)),

@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 
 use super::{Outcome, Step, Write};
-use crate::auth::{AuthStore, AuthWrite, ROOT, Role, User, is_valid_range};
+use crate::auth::{AuthStore, AuthWrite, ROOT, Role, User, insert_permission, is_valid_range};
 use crate::command::{
     AuthCommand, Permission, PermissionKind, RoleGrantPermission, RoleRevokePermission, UserAdd, UserChangePassword,
 };
@@ -44,9 +44,7 @@ pub fn auth_command(auth: &AuthStore, command: AuthCommand) -> Step {
                 Err(why) => Step::refuse(why),
             };
         }
-        // A token would have to be known to whoever gives it out, and nobody here does.
-        AuthCommand::Authenticate { .. } if auth.is_enabled() => Err(Rejected::AuthFailed),
-        AuthCommand::Authenticate { .. } => Err(Rejected::AuthNotEnabled),
+        AuthCommand::Authenticate { name, simple_token, .. } => return answer(authenticate(auth, name, simple_token)),
         AuthCommand::Enable => return answer(enable(auth)),
         AuthCommand::Disable if !auth.is_enabled() => return answer(Ok(Vec::new())),
         AuthCommand::Disable => Ok(alloc::vec![AuthWrite::Enabled(false)]),
@@ -114,6 +112,17 @@ fn enable(auth: &AuthStore) -> Changed {
     Ok(alloc::vec![AuthWrite::Enabled(true)])
 }
 
+/// Whoever took the request has compared the password.
+fn authenticate(auth: &AuthStore, name: String, prefix: String) -> Changed {
+    if !auth.is_enabled() {
+        return Err(Rejected::AuthNotEnabled);
+    }
+    match auth.user(&name) {
+        Some(user) if user.no_password != Some(true) => Ok(alloc::vec![AuthWrite::TokenGiven { user: name, prefix }]),
+        Some(_) | None => Err(Rejected::AuthFailed),
+    }
+}
+
 fn add_user(auth: &AuthStore, request: UserAdd) -> Changed {
     if request.name.is_empty() {
         return Err(Rejected::UserEmpty);
@@ -138,7 +147,7 @@ fn delete_user(auth: &AuthStore, name: String) -> Changed {
 fn change_password(auth: &AuthStore, request: &UserChangePassword) -> Changed {
     let known = known_user(auth, &request.name)?;
     let password = if known.no_password == Some(true) { Bytes::new() } else { hash(&request.hashed_password)? };
-    Ok(user(User { password, ..known.clone() }))
+    Ok(alloc::vec![AuthWrite::User(User { password, ..known.clone() }), AuthWrite::TokensVoid(request.name.clone())])
 }
 
 /// The role of root need not exist.
@@ -195,10 +204,7 @@ fn grant_permission(auth: &AuthStore, request: RoleGrantPermission) -> Changed {
     // Only the first one under a key is changed, as by etcd: what its members allow is not to differ from ours.
     match role.permissions.get_mut(place) {
         Some(own) if own.key == given.key && own.range_end == given.range_end => own.kind = given.kind,
-        _ => {
-            let place = role.permissions.partition_point(|own| own.key <= given.key);
-            role.permissions.insert(place, given);
-        }
+        _ => insert_permission(&mut role.permissions, given),
     }
     Ok(alloc::vec![AuthWrite::Role(role)])
 }
@@ -229,11 +235,13 @@ fn check_name(name: &str) -> Result<(), Rejected> {
 
 /// A password's hash from the log's base64. Logs from before etcd 3.5 have passwords themselves and no hash; those users need new ones.
 fn hash(base64: &str) -> Result<Bytes, Rejected> {
-    decode_base64(base64.as_bytes()).ok_or(Rejected::AuthFailed)
+    decode_base64(base64.as_bytes()).ok_or(Rejected::NoPasswordUser)
 }
 
 fn decode_base64(text: &[u8]) -> Option<Bytes> {
-    let digits = text.strip_suffix(b"==").or_else(|| text.strip_suffix(b"=")).unwrap_or(text);
+    // Go's decoder passes over line ends.
+    let text: Vec<u8> = text.iter().copied().filter(|byte| !b"\r\n".contains(byte)).collect();
+    let digits = text.strip_suffix(b"==").or_else(|| text.strip_suffix(b"=")).unwrap_or(&text);
     let mut bytes = Vec::with_capacity(text.len() / 4 * 3);
     for group in digits.chunks(4) {
         let bits = group.iter().try_fold(0_u32, |bits, digit| Some(bits << 6 | sextet(*digit)?))?;

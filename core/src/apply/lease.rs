@@ -1,6 +1,6 @@
 //! Leases in the log: granted, remembered, revoked.
 //!
-//! Nothing here knows a clock; when a lease is over is for the leader's keeper to say. A revocation deletes the lease's keys in their
+//! Nothing here knows a clock; when a lease is over is for the leader's lessor to say. A revocation deletes the lease's keys in their
 //! order and the lease itself, all in one outcome. Invariant: a lease goes with its keys, and keys with their lease.
 
 use alloc::vec::Vec;

@@ -23,7 +23,7 @@ mod alarm;
 mod auth;
 mod lease;
 mod member;
-mod permit;
+pub mod permit;
 
 pub use auth::auth_command;
 pub use member::conf_change;
@@ -94,7 +94,8 @@ impl ApplyRun {
     pub fn advance<V: View>(&mut self, view: &V, mut budget: usize) -> Result<Step, V::Fault> {
         assert!(0 < budget, "a step without budget would never end");
         if let Task::Begun(info, command) = &mut self.task {
-            let refused = alarm::refuse(view.alarms(), command).or_else(|| permit::refuse(view, info, command));
+            let permitted = || permit::check(view, info, permit::Action::Apply(command)).err().map(|denial| denial.why);
+            let refused = alarm::refuse(view.alarms(), command).or_else(permitted);
             if let Some(why) = refused {
                 self.task = Task::Finished;
                 return Ok(Step::refuse(why));

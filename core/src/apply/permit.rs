@@ -1,30 +1,128 @@
-//! While authentication is on, each command is carried out for somebody, who must be allowed to.
+//! Who may do what: the one function that decides, over each operation as it will be carried out.
 //!
-//! Whoever took the request has asked the same before, but users may have changed since. Invariant: the answer follows from the log alone, so that all members carry out the same.
+//! Apply asks it for every command, since users may have changed since the request was taken. Whatever does not go through the log – reads, watches, renewals – is asked for where it is
+//! served. Invariant: for a command, the answer follows from the log alone, so that all members carry out the same.
+
+use bytes::Bytes;
 
 use crate::auth::{Access, AuthInfo, AuthStore};
 use crate::command::{AuthCommand, Command, DeleteRangeRequest, Op, PutRequest, RangeRequest, TxnRequest};
 use crate::ids::LeaseId;
+use crate::mutants::mutated;
 use crate::mvcc::View;
 use crate::reply::Rejected;
 
 /// Keys of a lease that are looked at together.
 const LEASE_KEYS_STEP: usize = 1_024;
 
-type Checked = Result<(), Rejected>;
+/// What somebody wants to do.
+#[derive(Clone, Copy, Debug)]
+pub enum Action<'a> {
+    /// Have a committed command carried out.
+    Apply(&'a Command),
+    /// Read a range.
+    Range(&'a RangeRequest),
+    /// Run a transaction that only reads.
+    ReadTxn(&'a TxnRequest),
+    /// Learn of the changes of a range, which is given as the request has it.
+    Watch {
+        /// The first key.
+        key: &'a [u8],
+        /// As in [`RangeRequest::range_end`].
+        range_end: &'a [u8],
+    },
+    /// Renew a lease: its keys live on.
+    RenewLease(LeaseId),
+    /// Learn which keys a lease has.
+    ReadLease(LeaseId),
+    /// Learn that there are these keys.
+    ReadKeys(&'a [Bytes]),
+    /// What needs no right, but a name.
+    BeKnown,
+    /// What only an administrator may do.
+    Administer,
+}
 
-/// Why a command is not carried out for whoever asks, if so.
-pub(super) fn refuse(view: &impl View, info: &AuthInfo, command: &Command) -> Option<Rejected> {
-    if !view.auth().is_enabled() {
-        return None;
+/// Why somebody may not do something, for those who look after the rights.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Denial {
+    /// Why, as etcd has it.
+    pub why: Rejected,
+    /// The keys that are the cause, if it is about some.
+    pub keys: Option<DeniedKeys>,
+}
+
+/// Keys that somebody may not read or write.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct DeniedKeys {
+    /// What was to be done with them.
+    pub access: Access,
+    /// The first one.
+    pub key: Bytes,
+    /// As in [`RangeRequest::range_end`].
+    pub range_end: Bytes,
+}
+
+impl From<Rejected> for Denial {
+    fn from(why: Rejected) -> Self {
+        Self { why, keys: None }
     }
-    let checked = match command {
+}
+
+type Checked = Result<(), Denial>;
+
+/// Whether somebody may do this.
+///
+/// # Errors
+/// Why not.
+pub fn check(view: &impl View, info: &AuthInfo, action: Action<'_>) -> Checked {
+    let auth = view.auth();
+    if !auth.is_enabled() {
+        return Ok(());
+    }
+    match action {
+        Action::Apply(command) => check_applied(view, info, command),
+        Action::Range(request) => check_range(view, info, request),
+        Action::ReadTxn(request) => check_txn(view, info, request),
+        Action::Watch { .. } if mutated!(WatchUnchecked) => Ok(()),
+        Action::Watch { key, range_end: b"\0" } if mutated!(OpenWatchAsOne) => {
+            check_keys(view, info, Access::Read, key, b"")
+        }
+        Action::Watch { key, range_end } => check_keys(view, info, Access::Read, key, range_end),
+        Action::RenewLease(_) if mutated!(RenewUnchecked) => check_name(info),
+        Action::ReadLease(_) | Action::ReadKeys(_) if mutated!(LeaseKeysUnchecked) => check_name(info),
+        Action::RenewLease(id) => check_name(info).and_then(|()| check_lease(view, info, Access::Write, id)),
+        Action::ReadLease(id) => check_name(info).and_then(|()| check_lease(view, info, Access::Read, id)),
+        // As for a lease, whoever administers may, however old their token is.
+        Action::ReadKeys(_) if auth.check_admin(info).is_ok() => Ok(()),
+        Action::ReadKeys(keys) => keys.iter().try_for_each(|key| check_keys(view, info, Access::Read, key, b"")),
+        Action::BeKnown => check_name(info),
+        Action::Administer if mutated!(AdministratorUnchecked) => check_name(info),
+        Action::Administer => Ok(auth.check_admin(info)?),
+    }
+}
+
+fn check_name(info: &AuthInfo) -> Checked {
+    if *info == AuthInfo::default() { Err(Rejected::UserEmpty.into()) } else { Ok(()) }
+}
+
+fn check_keys(view: &impl View, info: &AuthInfo, access: Access, key: &[u8], range_end: &[u8]) -> Checked {
+    view.auth().check(info, access, key, range_end).map_err(|why| {
+        let (key, range_end) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(range_end));
+        Denial { why, keys: Some(DeniedKeys { access, key, range_end }) }
+    })
+}
+
+fn check_applied(view: &impl View, info: &AuthInfo, command: &Command) -> Checked {
+    match command {
         Command::Put(request) => check_put(view, info, request),
         Command::Range(request) => check_range(view, info, request),
         Command::DeleteRange(request) => check_delete(view, info, request),
         Command::Txn(request) => check_txn(view, info, request),
-        Command::LeaseRevoke(request) => check_lease(view, info, request.id),
+        Command::LeaseRevoke(_) if mutated!(RevokeUnchecked) => Ok(()),
+        Command::LeaseRevoke(request) => check_lease(view, info, Access::Write, request.id),
         Command::Auth(command) => check_command(view.auth(), info, command),
+        // Whoever took the request has asked for an administrator, or for a name.
         Command::Compaction(_)
         | Command::LeaseGrant(_)
         | Command::LeaseCheckpoint(_)
@@ -33,43 +131,50 @@ pub(super) fn refuse(view: &impl View, info: &AuthInfo, command: &Command) -> Op
         | Command::ClusterMemberAttrSet(_)
         | Command::DowngradeInfoSet(_)
         | Command::DowngradeVersionTest(_) => Ok(()),
-    };
-    checked.err()
+    }
 }
 
 fn check_range(view: &impl View, info: &AuthInfo, request: &RangeRequest) -> Checked {
-    view.auth().check(info, Access::Read, &request.key, &request.range_end)
+    check_keys(view, info, Access::Read, &request.key, &request.range_end)
 }
 
 fn check_put(view: &impl View, info: &AuthInfo, request: &PutRequest) -> Checked {
-    view.auth().check(info, Access::Write, &request.key, b"")?;
+    check_keys(view, info, Access::Write, &request.key, b"")?;
     // Whoever may not end a lease may not hang keys on it either.
-    check_lease(view, info, request.lease)?;
-    if request.prev_kv { view.auth().check(info, Access::Read, &request.key, b"") } else { Ok(()) }
+    if !mutated!(AttachUnchecked) {
+        check_lease(view, info, Access::Write, request.lease)?;
+    }
+    if request.prev_kv && !mutated!(PrevUnchecked) {
+        check_keys(view, info, Access::Read, &request.key, b"")
+    } else {
+        Ok(())
+    }
 }
 
 fn check_delete(view: &impl View, info: &AuthInfo, request: &DeleteRangeRequest) -> Checked {
     let DeleteRangeRequest { key, range_end, prev_kv } = request;
-    view.auth().check(info, Access::Write, key, range_end)?;
-    if *prev_kv { view.auth().check(info, Access::Read, key, range_end) } else { Ok(()) }
+    check_keys(view, info, Access::Write, key, range_end)?;
+    if *prev_kv && !mutated!(PrevUnchecked) { check_keys(view, info, Access::Read, key, range_end) } else { Ok(()) }
 }
 
 /// Both lists count, whichever will run.
 fn check_txn(view: &impl View, info: &AuthInfo, request: &TxnRequest) -> Checked {
-    for compare in &request.compare {
-        view.auth().check(info, Access::Read, &compare.key, &compare.range_end)?;
+    for compare in request.compare.iter().filter(|_| !mutated!(CompareUnchecked)) {
+        check_keys(view, info, Access::Read, &compare.key, &compare.range_end)?;
     }
-    request.success.iter().chain(&request.failure).try_for_each(|op| match op {
+    let failure = request.failure.iter().filter(|_| !mutated!(FailureUnchecked));
+    request.success.iter().chain(failure).try_for_each(|op| match op {
         Op::Range(request) => check_range(view, info, request),
         Op::Put(request) => check_put(view, info, request),
         Op::DeleteRange(request) => check_delete(view, info, request),
+        Op::Txn(_) if mutated!(InnerTxnUnchecked) => Ok(()),
         Op::Txn(request) => check_txn(view, info, request),
         Op::Empty => Ok(()),
     })
 }
 
-/// To end a lease is to delete its keys.
-fn check_lease(view: &impl View, info: &AuthInfo, id: LeaseId) -> Checked {
+/// To end a lease is to delete its keys, and to renew it is to keep them.
+fn check_lease(view: &impl View, info: &AuthInfo, access: Access, id: LeaseId) -> Checked {
     if view.lease(id).is_none() || view.auth().check_admin(info).is_ok() {
         return Ok(());
     }
@@ -77,7 +182,7 @@ fn check_lease(view: &impl View, info: &AuthInfo, id: LeaseId) -> Checked {
     loop {
         let keys = view.lease_keys(id, after.as_deref(), LEASE_KEYS_STEP);
         for key in &keys {
-            view.auth().check(info, Access::Write, key, b"")?;
+            check_keys(view, info, access, key, b"")?;
         }
         if keys.len() < LEASE_KEYS_STEP {
             return Ok(());
@@ -106,6 +211,6 @@ fn check_command(auth: &AuthStore, info: &AuthInfo, command: &AuthCommand) -> Ch
         | AuthCommand::RoleDelete { .. }
         | AuthCommand::RoleGet { .. }
         | AuthCommand::RoleGrantPermission(_)
-        | AuthCommand::RoleRevokePermission(_) => auth.check_admin(info),
+        | AuthCommand::RoleRevokePermission(_) => Ok(auth.check_admin(info)?),
     }
 }

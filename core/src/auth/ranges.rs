@@ -6,13 +6,16 @@
 use alloc::vec::Vec;
 use core::cmp::Ordering;
 
+use super::inverted;
 use crate::auth::{Access, AuthInfo, AuthStore, ROOT, User};
 use crate::command::{Permission, PermissionKind};
+use crate::mutants::mutated;
 use crate::reply::Rejected;
+use crate::types::key_range::KeyRangeEnd;
 
 /// Where a range ends.
 #[derive(Clone, Copy, Debug)]
-enum End<'a> {
+pub(super) enum End<'a> {
     /// Before this key.
     Before(&'a [u8]),
     /// Just behind this one.
@@ -23,18 +26,18 @@ enum End<'a> {
 
 /// Keys from the first one to the end.
 #[derive(Clone, Copy, Debug)]
-struct Range<'a> {
-    begin: &'a [u8],
-    end: End<'a>,
+pub(super) struct Range<'a> {
+    pub(super) begin: &'a [u8],
+    pub(super) end: End<'a>,
 }
 
 impl<'a> Range<'a> {
-    /// As requests and permissions write it: without an end it is one key, and one zero byte means that there is none.
-    const fn new(key: &'a [u8], range_end: &'a [u8]) -> Self {
-        let end = match range_end {
-            [] => End::Behind(key),
-            [0] => End::Open,
-            end => End::Before(end),
+    /// As requests and permissions write it.
+    pub(super) const fn new(key: &'a [u8], range_end: &'a [u8]) -> Self {
+        let end = match KeyRangeEnd::parse(range_end) {
+            KeyRangeEnd::One => End::Behind(key),
+            KeyRangeEnd::Before(end) => End::Before(end),
+            KeyRangeEnd::Open => End::Open,
         };
         Self { begin: key, end }
     }
@@ -72,7 +75,7 @@ impl Eq for End<'_> {}
 /// Whether a permission can be about this range.
 #[must_use]
 pub fn is_valid_range(key: &[u8], range_end: &[u8]) -> bool {
-    !key.is_empty() && (range_end.is_empty() || range_end == [0] || key < range_end)
+    !key.is_empty() && !matches!(KeyRangeEnd::parse(range_end), KeyRangeEnd::Before(end) if end <= key)
 }
 
 impl AuthStore {
@@ -102,7 +105,7 @@ impl AuthStore {
         if info.revision == 0 {
             return Err(Rejected::UserEmpty);
         }
-        if info.revision < self.revision() {
+        if info.revision < self.revision() && !mutated!(OldRevisionTaken) {
             return Err(Rejected::AuthOldRevision);
         }
         let user = self.user(&info.username).ok_or(Rejected::PermissionDenied)?;
@@ -114,18 +117,21 @@ impl AuthStore {
     fn allows(&self, user: &User, access: Access, wanted: Range<'_>) -> bool {
         let permissions = user.roles.iter().filter_map(|name| self.role(name)).flat_map(|role| &role.permissions);
         let ranges = permissions.filter(|permission| is_about(permission, access));
-        let mut ranges: Vec<Range<'_>> =
-            ranges.map(|permission| Range::new(&permission.key, &permission.range_end)).collect();
+        let ranges = ranges.map(|permission| Range::new(&permission.key, &permission.range_end));
+        if let End::Before(end) = wanted.end
+            && end <= wanted.begin
+        {
+            return inverted::is_allowed(ranges, wanted.begin, end);
+        }
+        let mut ranges: Vec<Range<'_>> = ranges.collect();
         ranges.sort_by_key(|range| range.begin);
-        // One that ends before it begins is asked for like its first key.
-        let wanted_end = wanted.end.max(End::Behind(wanted.begin));
         let mut end = End::Before(wanted.begin);
         for range in ranges {
-            if end < End::Before(range.begin) {
+            if end < End::Before(range.begin) && !mutated!(GapsCovered) {
                 return false;
             }
             end = end.max(range.end);
-            if wanted_end <= end {
+            if wanted.end <= end {
                 return true;
             }
         }

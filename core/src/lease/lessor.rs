@@ -21,6 +21,7 @@ use core::ops::Bound;
 use super::table::LeaseRow;
 use crate::command::LeaseCheckpoint;
 use crate::ids::{LeaseId, Term};
+use crate::mutants::mutated;
 
 /// The durations and bounds of a lessor, durations in milliseconds.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
@@ -41,39 +42,6 @@ pub struct LessorConfig {
     pub revokes_max: usize,
     /// Checkpoints of one tick.
     pub checkpoints_max: usize,
-    /// The known bug that it carries, in builds that prove the checkers can fail.
-    #[cfg(mutants)]
-    pub mutant: Option<Mutant>,
-}
-
-/// Known bugs, for builds that prove the checkers can fail.
-#[cfg(mutants)]
-#[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
-pub enum Mutant {
-    /// Leases are revoked right after a gap, without a proof (etcd issue 15247).
-    NoGrace,
-    /// A leader renews leases without a proof that it still leads (etcd issue 15247).
-    RenewedUnproved,
-    /// A renewal does not clear what a checkpoint stored.
-    RemainderKept,
-    /// A new leader gives every lease its whole time to live again (etcd issues 9395 and 17132).
-    RemainderForgotten,
-    /// A lease that is being revoked is renewed (etcd issue 20590).
-    EndingRenewed,
-    /// A key stays attached when it is written without a lease. (Lives in the store.)
-    AttachmentKept,
-    /// A revocation holds in any term, whoever leads in it (etcd issue 15247). (Lives in the shell's keeper.)
-    RevokedInAnyTerm,
-}
-
-macro_rules! mutated {
-    ($pace:expr, $mutant:ident) => {{
-        #[cfg(mutants)]
-        let mutated = $pace.mutant == Some(Mutant::$mutant);
-        #[cfg(not(mutants))]
-        let mutated = false;
-        mutated
-    }};
 }
 
 /// What a tick asks for.
@@ -168,7 +136,7 @@ struct Kept {
 }
 
 impl Lessor {
-    /// A keeper that has no leases.
+    /// A lessor that has no leases.
     #[must_use]
     pub const fn new(pace: LessorConfig) -> Self {
         Self { pace, role: Role::Following }
@@ -226,12 +194,12 @@ impl Lessor {
 
     /// Takes up all leases of the table, which holds everything from before `term`.
     pub fn promote(&mut self, term: Term, asked: u64, now: u64, rows: impl Iterator<Item = LeaseRow>) {
-        assert!(self.role == Role::Gaining(term), "a keeper is promoted once, by its own proof");
+        assert!(self.role == Role::Gaining(term), "a lessor is promoted once, by its own proof");
         assert!(asked <= now, "time goes on");
         let pace = self.pace;
         let kept = |row: LeaseRow| {
             let is_stored = 0 < row.remaining;
-            let allowance = if mutated!(pace, RemainderForgotten) { row.ttl } else { row.allowance() };
+            let allowance = if mutated!(RemainderForgotten) { row.ttl } else { row.allowance() };
             let extension = if is_stored { 0 } else { pace.extension };
             let deadline = now.saturating_add(millis(allowance)).saturating_add(extension);
             (row.id, Kept::new(row.ttl, deadline, is_stored))
@@ -283,7 +251,7 @@ impl Lessor {
             Role::Gaining(term) => return Renewal::Prove(*term),
             Role::Following => return Renewal::NotLeading,
         };
-        if leading.proved.saturating_add(pace.extension) < now && !mutated!(pace, RenewedUnproved) {
+        if leading.proved.saturating_add(pace.extension) < now && !mutated!(RenewedUnproved) {
             // A proof may take long under a slow disk, and the client was in time.
             leading.spare(id, now.saturating_add(pace.hold));
             return Renewal::Prove(leading.term);
@@ -291,9 +259,9 @@ impl Lessor {
         let Some(kept) = leading.leases.get_mut(&id) else { return Renewal::Missing };
         let Some(end) = kept.end.filter(|_| !kept.doomed) else {
             let ttl = kept.ttl;
-            return if mutated!(pace, EndingRenewed) { Renewal::Renewed { ttl } } else { Renewal::Ending };
+            return if mutated!(EndingRenewed) { Renewal::Renewed { ttl } } else { Renewal::Ending };
         };
-        let needs_clear = (kept.stored || 0 < kept.under_way) && !mutated!(pace, RemainderKept);
+        let needs_clear = (kept.stored || 0 < kept.under_way) && !mutated!(RemainderKept);
         if needs_clear {
             // A renewal that waits for its clearing is not overtaken by the lease's end.
             leading.spare(id, now.saturating_add(pace.hold));
@@ -385,7 +353,7 @@ impl Leading {
 
     fn note_tick(&mut self, now: u64, pace: &LessorConfig) {
         assert!(self.ticked <= now, "time goes on");
-        if pace.gap < now - self.ticked && !mutated!(pace, NoGrace) {
+        if pace.gap < now - self.ticked && !mutated!(NoGrace) {
             self.doubt = Some(now);
         }
         self.ticked = now;
@@ -400,7 +368,7 @@ impl Leading {
     }
 
     fn may_revoke(&self, now: u64, pace: &LessorConfig) -> bool {
-        let is_proved = now <= self.proved.saturating_add(pace.extension) || mutated!(pace, NoGrace);
+        let is_proved = now <= self.proved.saturating_add(pace.extension) || mutated!(NoGrace);
         self.doubt.is_none() && is_proved
     }
 

@@ -7,8 +7,6 @@
 pub mod lessor;
 pub mod table;
 
-#[cfg(mutants)]
-pub use lessor::Mutant;
 pub use lessor::{Failure, LeaseActions, Lessor, LessorConfig, Renewal};
 pub use table::{LeaseRow, LeaseTable};
 

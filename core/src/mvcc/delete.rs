@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 
 use super::key_range::{KeyRange, KeyRangeEnd};
-use super::pending_writes::PendingWrites;
+use super::pending_writes::{LiveChunk, PendingWrites};
 use super::view::{Scan, View};
 use crate::command::DeleteRangeRequest;
 use crate::ids::Revision;
@@ -53,7 +53,7 @@ impl DeleteRun {
                 keys_max: *budget,
                 visits_max: *budget,
             };
-            let (keys, visited, resume) = draft.keys(view, &scan);
+            let LiveChunk { keys, visited, resume } = draft.keys(view, &scan);
             *budget = budget.saturating_sub(visited.max(1));
             for found in keys {
                 self.delete(draft, found.key.key, found.key.facts.modified, found.before);

@@ -32,19 +32,6 @@ use key_map::{Key, KeyMap};
 pub struct KeyIndex {
     keys: KeyMap<Slot>,
     live: usize,
-    /// The known bug that it carries, in builds that prove the checkers can fail.
-    #[cfg(mutants)]
-    pub mutant: Option<Mutant>,
-}
-
-/// Known bugs, for builds that prove the checkers can fail.
-#[cfg(mutants)]
-#[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
-pub enum Mutant {
-    /// A compaction drops tombstones of its very revision (etcd issue 18089).
-    TombstoneDropped,
-    /// A compaction takes what its very revision wrote after a delete for dead (etcd issue 22376).
-    RewrittenDropped,
 }
 
 /// One key's history: just the row that created it, or all of it.

@@ -55,6 +55,17 @@ pub(crate) struct LiveKey {
     pub(crate) before: Option<Revision>,
 }
 
+/// The live keys of one step of a walk.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(crate) struct LiveChunk {
+    /// In key order.
+    pub(crate) keys: Vec<LiveKey>,
+    /// How many entries the step looked at.
+    pub(crate) visited: usize,
+    /// Where the next step goes on; `None` if the span is done.
+    pub(crate) resume: Option<Bytes>,
+}
+
 impl PendingWrites {
     pub(crate) fn new(view: &impl View, reread: Reread) -> Self {
         let touched = match reread {
@@ -129,15 +140,15 @@ impl PendingWrites {
         self.events.push(Event { kind: EventKind::Delete, revision, prev: before });
     }
 
-    /// The live keys of one step of a walk, as the draft sees them, and how many entries were looked at.
-    pub(crate) fn keys(&self, view: &impl View, scan: &Scan<'_>) -> (Vec<LiveKey>, usize, Option<Bytes>) {
+    /// One step of a walk, as the draft sees the keys.
+    pub(crate) fn keys(&self, view: &impl View, scan: &Scan<'_>) -> LiveChunk {
         let chunk = view.keys(&Scan { at: self.base.at, ..*scan });
         let below = chunk.keys.into_iter().map(|key| LiveKey { before: Some(key.facts.modified), key });
         let Some(touched) = self.touched.as_ref().filter(|touched| !touched.is_empty()) else {
-            return (below.collect(), chunk.visited, chunk.resume);
+            return LiveChunk { keys: below.collect(), visited: chunk.visited, resume: chunk.resume };
         };
         let Some((lower, mut upper)) = scan.span.bounds(scan.after) else {
-            return (Vec::new(), chunk.visited, None);
+            return LiveChunk { keys: Vec::new(), visited: chunk.visited, resume: None };
         };
         if let Some(resume) = &chunk.resume {
             upper = Bound::Included(resume.as_ref());
@@ -151,7 +162,7 @@ impl PendingWrites {
             }
         }
         merged.sort_unstable_by(|left, right| left.key.key.cmp(&right.key.key));
-        (merged, visited, chunk.resume)
+        LiveChunk { keys: merged, visited, resume: chunk.resume }
     }
 
     const fn next(&self) -> Revision {

@@ -7,8 +7,9 @@
 use super::effect::{Effect, Effects};
 use super::replicate::SendWhen;
 use super::role::Role;
-use super::{Raft, config::mutated, quorum};
+use super::{Raft, quorum};
 use crate::ids::Index;
+use crate::mutants::mutated;
 
 impl Raft {
     /// Some writes finished.

@@ -9,7 +9,7 @@
 use alloc::vec::Vec;
 
 use super::Raft;
-use super::config::{Delay, Ticks, mutated};
+use super::config::{Delay, Ticks};
 use super::configuration::Change;
 use super::effect::{Effect, Effects, Ignored};
 use super::input::Timer;
@@ -18,6 +18,7 @@ use super::progress::Progress;
 use super::replicate::SendWhen;
 use super::role::{LeaderLease, Role};
 use crate::ids::{Index, MemberId};
+use crate::mutants::mutated;
 
 impl Raft {
     /// The state machine carried out the change at `index`.

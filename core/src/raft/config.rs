@@ -33,7 +33,7 @@ pub struct Config {
     pub limits: Limits,
     /// The known bug that this member carries, in builds that prove the checkers can fail.
     #[cfg(mutants)]
-    pub mutant: Option<Mutant>,
+    pub mutant: Option<crate::mutants::RaftMutant>,
 }
 
 /// The bounds of one member's memory and messages.
@@ -55,50 +55,6 @@ pub struct Limits {
     pub read_rounds_max: u32,
     /// Bytes that a leader appended and nobody has committed yet.
     pub uncommitted_bytes_max: u64,
-}
-
-/// Known bugs, each one a line that a checker must miss.
-#[cfg(mutants)]
-#[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
-pub enum Mutant {
-    /// A vote leaves before it is on disk.
-    VoteBeforeDurable,
-    /// A second candidate gets a vote in the same term.
-    VoteTwice,
-    /// A vote is given without a look at the candidate's log (Raft paper, section 5.4.1).
-    VoteWithoutLogCheck,
-    /// An acknowledgement leaves before its entries are on disk.
-    AcceptBeforeDurable,
-    /// A leader counts its own copy when it appends (etcd issue 14370).
-    OwnMatchAtAppend,
-    /// A leader counts copies of an older term's entry (Raft paper, section 5.4.2).
-    CommitOlderTerm,
-    /// An append is taken without a look at the entry before it (Raft paper, section 5.3).
-    AppendWithoutMatch,
-    /// A heartbeat tells a commit index that its receiver may not have matched.
-    HeartbeatCommitUncapped,
-    /// A commit index travels with heartbeats and entries alone.
-    CommitNotBroadcast,
-    /// An entry is committed when every voter has it, and not a majority.
-    CommitByAll,
-    /// A leader answers reads from what it knew when it was elected (Raft thesis, section 6.4).
-    ReadBeforeOwnCommit,
-    /// A leader answers reads without asking whether it still leads.
-    ReadWithoutQuorum,
-    /// All rounds of reads have the same token, so that an old answer proves a new round (etcd issue 20418).
-    ReadTokenReused,
-    /// A learner's copy counts for the commit index (Raft thesis, section 4.2.1).
-    LearnerCounts,
-    /// A leader appends a change of the membership before the last one is applied (Raft thesis, section 4.1).
-    TwoChangesInFlight,
-    /// An heir is told to campaign before it has the whole log (Raft thesis, section 3.10).
-    TransferWhileBehind,
-    /// A snapshot changes the log and leaves the configuration as it was.
-    SnapshotWithoutConfiguration,
-    /// A snapshot is acknowledged before it is on disk.
-    SnapshotBeforeDurable,
-    /// A member campaigns without the committed changes that it has not applied.
-    CampaignBeforeChange,
 }
 
 impl Ticks {
@@ -150,18 +106,6 @@ impl Limits {
         uncommitted_bytes_max: 128 * MIB,
     };
 }
-
-/// Whether this member carries the named bug. Always `false`, and free, in a normal build.
-macro_rules! mutated {
-    ($config:expr, $mutant:ident) => {{
-        #[cfg(mutants)]
-        let mutated = $config.mutant == Some($crate::raft::config::Mutant::$mutant);
-        #[cfg(not(mutants))]
-        let mutated = false;
-        mutated
-    }};
-}
-pub(super) use mutated;
 
 const MIB: u64 = 1024 * 1024;
 const ELECTION: Delay = Delay::between(10, 19);

@@ -3,6 +3,7 @@
 //! An effect that exists is already allowed: whatever must be on disk before it, is.
 
 use alloc::vec::Vec;
+use core::fmt;
 
 use super::config::Delay;
 use super::entry::{Entry, HardState};
@@ -80,6 +81,31 @@ pub enum Effect {
     },
 }
 
+/// What a message of another member came to, beside its effects.
+#[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
+pub enum Received {
+    /// The effects say it all. A store that came with the message is not needed.
+    Handled,
+    /// The store that came with the message is needed: `Install` will ask for it.
+    SnapshotAccepted,
+}
+
+/// A leader's heartbeat commits entries that this member acknowledged and does not have: its log lost them. The member must
+/// end, and none of its effects may be carried out any more: it would vote and acknowledge without what others count on.
+#[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
+pub struct LogLost {
+    /// The leader.
+    pub leader: MemberId,
+}
+
+impl fmt::Display for LogLost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} has entries committed that this member acknowledged and does not have", self.leader)
+    }
+}
+
+impl core::error::Error for LogLost {}
+
 /// One write of the log file.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct Write {
@@ -132,7 +158,8 @@ pub enum Ignored {
     AnsweredBefore,
     /// A change of the membership that is committed must be applied first.
     ChangePending,
-    /// A heartbeat commits entries that this member does not have: its log lost something it had acknowledged. The member must end.
+    /// A heartbeat commits entries that this member does not have: its log lost something it had acknowledged. The member must end, as
+    /// [`LogLost`] says to those who call [`Raft::receive`](super::Raft::receive).
     CommitBeyondLog,
     /// The message names this very member as its sender.
     FromSelf,

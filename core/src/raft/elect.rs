@@ -2,13 +2,14 @@
 //!
 //! Invariant: one vote per term. A vote leaves after it is on disk, and a candidate's own vote counts after it is on disk.
 
+use super::Raft;
 use super::effect::{Effect, Effects, Ignored};
 use super::entry::LogPosition;
 use super::message::{Cause, Message};
 use super::quorum::{VoteReply, VoteResult};
 use super::role::{LeaderLease, Role};
-use super::{Raft, config::mutated};
 use crate::ids::{MemberId, Term};
+use crate::mutants::mutated;
 
 impl Raft {
     /// Patience is over.

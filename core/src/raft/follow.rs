@@ -8,11 +8,11 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 
 use super::Raft;
-use super::config::mutated;
-use super::effect::{Effect, Effects, Ignored};
+use super::effect::{Effect, Effects, Ignored, LogLost};
 use super::entry::{ContiguousEntries, Entry, LogPosition};
 use super::message::Message;
 use crate::ids::{Index, MemberId};
+use crate::mutants::mutated;
 
 impl Raft {
     /// A leader of this term sent entries after `previous`.
@@ -45,11 +45,18 @@ impl Raft {
     }
 
     /// The leader is alive, and this much is committed.
-    pub(super) fn on_heartbeat(&mut self, from: MemberId, commit: Index, context: Bytes, effects: &mut Effects) {
+    pub(super) fn on_heartbeat(
+        &mut self,
+        from: MemberId,
+        commit: Index,
+        context: Bytes,
+        effects: &mut Effects,
+    ) -> Result<(), LogLost> {
         if !self.follow(from, effects) {
-            return;
+            return Ok(());
         }
-        if self.log.last().index < commit {
+        let is_lost = self.log.last().index < commit;
+        if is_lost {
             self.ignore(Some(from), Ignored::CommitBeyondLog, effects);
         } else {
             self.raise_commit(commit);
@@ -58,6 +65,7 @@ impl Raft {
         // member of every majority, and that member cannot answer here.
         let message = Message::HeartbeatAnswered { term: self.hard_state.term, context };
         effects.push(Effect::Send { to: from, message });
+        if is_lost { Err(LogLost { leader: from }) } else { Ok(()) }
     }
 
     pub(super) fn accept(&mut self, to: MemberId, index: Index, effects: &mut Effects) {

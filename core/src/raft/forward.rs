@@ -8,14 +8,15 @@ use alloc::vec::Vec;
 
 use bytes::Bytes;
 
+use super::Raft;
 use super::effect::{Effect, Effects, Ignored, Refusal};
 use super::entry::EntryKind;
 use super::message::{Message, Proposal};
 use super::read::ReadOrigin;
 use super::replicate::SendWhen;
 use super::role::Role;
-use super::{Raft, config::mutated};
 use crate::ids::{Index, MemberId, Term, Ticket};
+use crate::mutants::mutated;
 
 impl Raft {
     /// A client wants something in the log.

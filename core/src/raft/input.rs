@@ -13,8 +13,7 @@ use crate::ids::{Index, MemberId, Term, Ticket};
 pub enum Input {
     /// A timer that was armed ran out.
     Expired(Timer),
-    /// A message arrived. A snapshot's bytes are on the disk by then, verified and ready to be swapped in; unless the step
-    /// answers with a write that names the snapshot, they are not wanted.
+    /// A message arrived. [`Raft::receive`](super::Raft::receive) takes it as well, and tells what its effects alone do not.
     Received {
         /// Its sender: the wire's `from`.
         from: MemberId,

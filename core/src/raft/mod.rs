@@ -1,7 +1,8 @@
 //! Agreement on a log: Raft, as etcd speaks it, as a value.
 //!
 //! [`Raft::step`] is the only door. An [`Input`] says what happened, [`Effect`]s say what to do; a step cannot fail, and
-//! what it refuses or ignores is an effect with a reason. There is no clock (a timer is an effect that comes back as an
+//! what it refuses or ignores is an effect with a reason. For a message there is [`Raft::receive`], the same step, which also
+//! returns what a shell must not overlook: that the member has to end, or that a store is needed. There is no clock (a timer is an effect that comes back as an
 //! input), no dice (the shell draws within a [`Delay`]) and no disk (a write is an effect that comes back as a count).
 //! Equal members given equal inputs stay equal, which is what the model checker lives on.
 //!
@@ -42,12 +43,12 @@ pub mod role;
 pub mod snapshot;
 pub mod transfer;
 
-pub use coalesce::coalesce;
 #[cfg(mutants)]
-pub use config::Mutant;
+pub use crate::mutants::RaftMutant as Mutant;
+pub use coalesce::coalesce;
 pub use config::{Config, Delay, Limits, Ticks};
 pub use configuration::{Change, Configuration};
-pub use effect::{Effect, Effects, Ignored, Refusal, Sync, Write};
+pub use effect::{Effect, Effects, Ignored, LogLost, Received, Refusal, Sync, Write};
 pub use entry::{Entry, EntryKind, HardState, LogPosition};
 pub use input::{Input, Timer};
 pub use message::{Cause, Message, Proposal};
@@ -125,7 +126,19 @@ impl Raft {
         self.settle((self.term(), self.leader()), effects);
     }
 
-    /// Takes one thing that happened and says what to do. The only way to change a member.
+    /// Takes a message of another member: the same as [`Raft::step`] with [`Input::Received`], and tells what to do beside the
+    /// effects. A snapshot's bytes are on the disk by then, verified and ready to be swapped in.
+    ///
+    /// # Errors
+    /// This member lost what others count on, and must end.
+    pub fn receive(&mut self, from: MemberId, message: Message, effects: &mut Effects) -> Result<Received, LogLost> {
+        let before = (self.term(), self.leader());
+        let received = self.on_received(from, message, effects);
+        self.settle(before, effects);
+        received
+    }
+
+    /// Takes one thing that happened and says what to do.
     pub fn step(&mut self, input: Input, effects: &mut Effects) {
         let before = (self.term(), self.leader());
         match input {
@@ -133,7 +146,8 @@ impl Raft {
             Input::Expired(Timer::Heartbeat) => self.on_heartbeat_expired(effects),
             Input::Expired(Timer::LeaderAlive) => self.on_leader_alive_expired(effects),
             Input::Expired(Timer::Transfer) => self.on_transfer_expired(effects),
-            Input::Received { from, message } => self.on_received(from, message, effects),
+            // Who calls this sees it in the effects.
+            Input::Received { from, message } => drop(self.on_received(from, message, effects)),
             Input::Persisted { writes } => self.on_persisted(writes, effects),
             Input::Proposed { ticket, kind, payload, only_in } => {
                 self.on_proposed(ticket, Proposal { kind, payload }, only_in, effects);

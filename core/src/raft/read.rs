@@ -10,12 +10,12 @@ use alloc::vec::Vec;
 
 use bytes::Bytes;
 
-use super::config::mutated;
 use super::effect::{Effect, Effects, Ignored, Refusal};
 use super::message::Message;
 use super::role::Role;
 use super::{Raft, quorum};
 use crate::ids::{Index, MemberId, Ticket};
+use crate::mutants::mutated;
 
 /// The reads that wait at a leader.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]

@@ -3,7 +3,7 @@
 //! Invariant: behind the gate a message speaks for the present term (or carries none, or only asks about a coming one).
 
 use super::Raft;
-use super::effect::{Effect, Effects, Ignored};
+use super::effect::{Effect, Effects, Ignored, LogLost, Received};
 use super::message::{Cause, Message};
 use super::quorum::VoteReply;
 use super::role::Role;
@@ -14,16 +14,35 @@ pub(super) const TERM_MAX: Term = Term(u64::MAX / 2);
 
 impl Raft {
     /// A message arrived.
-    pub(super) fn on_received(&mut self, from: MemberId, message: Message, effects: &mut Effects) {
-        if let Some(why) = self.ignore_sender(from, &message) {
-            return self.ignore(Some(from), why, effects);
+    pub(super) fn on_received(
+        &mut self,
+        from: MemberId,
+        message: Message,
+        effects: &mut Effects,
+    ) -> Result<Received, LogLost> {
+        if self.admit(from, &message, effects) {
+            self.on_message(from, message, effects)
+        } else {
+            Ok(Received::Handled)
+        }
+    }
+
+    /// Joins the message's term if that is newer. Returns whether the message is heard.
+    fn admit(&mut self, from: MemberId, message: &Message, effects: &mut Effects) -> bool {
+        if let Some(why) = self.ignore_sender(from, message) {
+            self.ignore(Some(from), why, effects);
+            return false;
         }
         let present = self.hard_state.term;
         match message.term() {
-            Some(term) if term < present => return self.on_older_term(from, &message, effects),
+            Some(term) if term < present => {
+                self.on_older_term(from, message, effects);
+                return false;
+            }
             Some(term) if present < term => {
-                if self.ignore_candidate(&message) {
-                    return self.ignore(Some(from), Ignored::LeaderAlive, effects);
+                if self.ignore_candidate(message) {
+                    self.ignore(Some(from), Ignored::LeaderAlive, effects);
+                    return false;
                 }
                 if !matches!(message, Message::PreVoteRequest { .. } | Message::PreVoteGranted { .. }) {
                     let leader = message.is_from_leader().then_some(from);
@@ -32,10 +51,10 @@ impl Raft {
             }
             Some(_) | None => {}
         }
-        self.on_message(from, message, effects);
+        true
     }
 
-    fn on_message(&mut self, from: MemberId, message: Message, effects: &mut Effects) {
+    fn on_message(&mut self, from: MemberId, message: Message, effects: &mut Effects) -> Result<Received, LogLost> {
         match message {
             Message::Propose { proposals } => self.on_propose(from, proposals, effects),
             Message::Append { previous, entries, commit, .. } => {
@@ -49,9 +68,9 @@ impl Raft {
             Message::PreVoteRequest { term, last } => self.on_pre_vote_request(from, term, last, effects),
             Message::PreVoteGranted { term } => self.on_pre_vote_answer(from, term, VoteReply::Granted, effects),
             Message::PreVoteRefused { term } => self.on_pre_vote_answer(from, term, VoteReply::Refused, effects),
-            Message::Heartbeat { commit, context, .. } => self.on_heartbeat(from, commit, context, effects),
+            Message::Heartbeat { commit, context, .. } => self.on_heartbeat(from, commit, context, effects)?,
             Message::HeartbeatAnswered { context, .. } => self.on_heartbeat_answered(from, &context, effects),
-            Message::Snapshot { snapshot, .. } => self.on_snapshot(from, snapshot, effects),
+            Message::Snapshot { snapshot, .. } => return Ok(self.on_snapshot(from, snapshot, effects)),
             Message::TransferLeader => self.on_transfer_asked(from, effects),
             Message::TimeoutNow { .. } => self.on_timeout_now(from, effects),
             Message::ReadIndex { origin, token } => self.on_read_index(from, origin, token, effects),
@@ -59,6 +78,7 @@ impl Raft {
                 self.on_read_index_answered(from, index, &token, effects);
             }
         }
+        Ok(Received::Handled)
     }
 
     /// An old leader and a hopeful learn the newer term; everyone else of the past is not heard.

@@ -13,8 +13,9 @@ use super::log::Log;
 use super::message::{Message, Proposal};
 use super::progress::{Progress, ProgressState};
 use super::role::{Leader, Role};
-use super::{Raft, config::mutated, quorum};
+use super::{Raft, quorum};
 use crate::ids::{Index, MemberId, Term};
+use crate::mutants::mutated;
 
 /// What is worth an append message.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

@@ -33,7 +33,7 @@ pub enum Role {
 pub struct Follower {
     /// The leader, once it was heard in this term.
     pub leader: Option<MemberId>,
-    /// Whether that one was removed since: it leads until it has an heir.
+    /// Whether that one was removed since: it leads until it has a transferee.
     pub leader_leaves: bool,
     /// Whether the leader counts as alive.
     pub lease: LeaderLease,

@@ -7,14 +7,14 @@
 
 use core::fmt;
 
-use super::config::mutated;
 use super::configuration::Configuration;
-use super::effect::{Effect, Effects, Ignored};
+use super::effect::{Effect, Effects, Ignored, Received};
 use super::entry::{INDEX_MAX, LogPosition};
 use super::message::Message;
 use super::progress::{ProgressState, SnapshotState};
 use super::{Raft, Term};
 use crate::ids::MemberId;
+use crate::mutants::mutated;
 
 /// What a store at some place of the log means to Raft.
 #[derive(Clone, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
@@ -65,29 +65,36 @@ impl Raft {
 /// The other side: a snapshot takes the log's place, then the store's.
 impl Raft {
     /// A leader of this term sent a snapshot.
-    pub(super) fn on_snapshot(&mut self, from: MemberId, snapshot: Snapshot, effects: &mut Effects) {
+    pub(super) fn on_snapshot(&mut self, from: MemberId, snapshot: Snapshot, effects: &mut Effects) -> Received {
         if !snapshot.is_sound(self.hard_state.term) {
-            return self.ignore(Some(from), Ignored::Malformed, effects);
+            self.ignore(Some(from), Ignored::Malformed, effects);
+            return Received::Handled;
         }
         if !self.follow(from, effects) {
-            return;
+            return Received::Handled;
         }
         let mark = snapshot.mark;
-        match self.ignore_snapshot(&snapshot) {
-            None => self.replace_log(snapshot, effects),
+        let received = match self.ignore_snapshot(&snapshot) {
+            None => {
+                self.replace_log(snapshot, effects);
+                Received::SnapshotAccepted
+            }
             Some(why) => {
                 if why == Ignored::SnapshotKnown {
                     self.raise_commit(mark.index);
                 }
                 self.ignore(Some(from), why, effects);
+                Received::Handled
             }
-        }
+        };
         let index = self.hard_state.commit;
         if mutated!(self.config, SnapshotBeforeDurable) {
             let message = Message::AppendAccepted { term: self.hard_state.term, index };
-            return effects.push(Effect::Send { to: from, message });
+            effects.push(Effect::Send { to: from, message });
+        } else {
+            self.accept(from, index, effects);
         }
-        self.accept(from, index, effects);
+        received
     }
 
     /// Why a snapshot changes nothing here but, perhaps, the commit index.

@@ -1,6 +1,6 @@
-//! Leadership that moves on request (Raft thesis, section 3.10): the heir is brought up to date and then campaigns at once.
+//! Leadership that moves on request (Raft thesis, section 3.10): the transferee is brought up to date and then campaigns at once.
 //!
-//! A request that comes to nothing harms nobody: proposals wait for at most an election timeout. The heir's campaign is one
+//! A request that comes to nothing harms nobody: proposals wait for at most an election timeout. The transferee's campaign is one
 //! like any other, so no promise rests on this.
 //!
 //! A leader that was removed leads on until one of the voters has its whole log, tells that one to campaign, and steps down
@@ -8,7 +8,7 @@
 
 use core::cmp::Reverse;
 
-use super::config::{Delay, mutated};
+use super::config::Delay;
 use super::effect::{Effect, Effects, Ignored};
 use super::input::Timer;
 use super::message::{Cause, Message};
@@ -16,13 +16,14 @@ use super::replicate::{SendWhen, append_to};
 use super::role::{Leader, Role};
 use super::{Raft, replicate::LeaderView};
 use crate::ids::MemberId;
+use crate::mutants::mutated;
 
 /// A leadership that is on its way to somebody else.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub struct Transfer {
-    /// The heir.
+    /// The transferee.
     pub to: MemberId,
-    /// Whether the heir was told to campaign. It is told once.
+    /// Whether the transferee was told to campaign. It is told once.
     pub is_told: bool,
 }
 
@@ -58,7 +59,7 @@ impl Raft {
         leader.transfer.is_some_and(|transfer| transfer.to == to).then_some(Ignored::Transferring)
     }
 
-    /// Tells the heir to campaign once it has the whole log: only then can it win.
+    /// Tells the transferee to campaign once it has the whole log: only then can it win.
     pub(super) fn go_on_with_transfer(&mut self, member: MemberId, effects: &mut Effects) {
         let hasty = mutated!(self.config, TransferWhileBehind);
         // One that has to go makes room for whoever is ready first.
@@ -78,9 +79,9 @@ impl Raft {
         }
     }
 
-    /// This leader votes no more, as it was removed. It appends nothing new, and leads until an heir is ready.
+    /// This leader votes no more, as it was removed. It appends nothing new, and leads until a transferee is ready.
     pub(super) fn leave(&mut self, effects: &mut Effects) {
-        let Some(to) = self.heir() else { return self.become_follower(self.hard_state.term, None, effects) };
+        let Some(to) = self.transferee() else { return self.become_follower(self.hard_state.term, None, effects) };
         let Role::Leader(leader) = &mut self.role else { unreachable!("only a leader leaves") };
         leader.transfer = Some(Transfer { to, is_told: false });
         effects.push(Effect::Arm { timer: Timer::Transfer, within: Delay::exactly(self.config.election.min) });
@@ -88,7 +89,7 @@ impl Raft {
         self.go_on_with_transfer(to, effects);
     }
 
-    /// The heir had its time.
+    /// The transferee had its time.
     pub(super) fn on_transfer_expired(&mut self, effects: &mut Effects) {
         if !self.votes() && matches!(self.role, Role::Leader(_)) {
             return self.retire(effects);
@@ -127,17 +128,17 @@ impl Raft {
     /// nobody's patience has to end first.
     pub(super) fn retire(&mut self, effects: &mut Effects) {
         let term = self.hard_state.term;
-        if let Some(to) = self.heir() {
+        if let Some(to) = self.transferee() {
             effects.push(Effect::Send { to, message: Message::TimeoutNow { term } });
         }
         self.become_follower(term, None, effects);
     }
 
     /// The most complete of the other voters.
-    fn heir(&self) -> Option<MemberId> {
+    fn transferee(&self) -> Option<MemberId> {
         let Role::Leader(leader) = &self.role else { unreachable!("only a leader has heirs") };
         let known = leader.members.iter().filter(|(member, _)| self.configuration.voters.contains(member));
-        let heir = known.max_by_key(|(member, progress)| (progress.matched, progress.heard, Reverse(**member)));
-        heir.map(|(&member, _)| member)
+        let transferee = known.max_by_key(|(member, progress)| (progress.matched, progress.heard, Reverse(**member)));
+        transferee.map(|(&member, _)| member)
     }
 }

@@ -52,4 +52,13 @@ pub enum AuthWrite {
     Role(Role),
     /// A role is gone.
     RoleRemoved(String),
+    /// Members know a user by a new token, which none of them stores.
+    TokenGiven {
+        /// Whose it is.
+        user: String,
+        /// How it begins. Its place in the log completes it.
+        prefix: String,
+    },
+    /// The tokens that this user has are void.
+    TokensVoid(String),
 }

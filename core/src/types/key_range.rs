@@ -20,24 +20,36 @@ pub struct KeyRange {
 }
 
 /// Where a set of keys ends.
-#[derive(Clone, Debug, Eq, Hash, PartialEq)]
-pub enum KeyRangeEnd {
+#[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
+pub enum KeyRangeEnd<K = Bytes> {
     /// It is one key.
     One,
     /// It ends before this key; empty if this key is not after the first.
-    Before(Bytes),
+    Before(K),
     /// It has no end.
     Open,
+}
+
+impl<'a> KeyRangeEnd<&'a [u8]> {
+    /// What `range_end` means on the wire.
+    #[must_use]
+    pub const fn parse(range_end: &'a [u8]) -> Self {
+        match range_end {
+            [] => Self::One,
+            [0] => Self::Open,
+            end => Self::Before(end),
+        }
+    }
 }
 
 impl KeyRange {
     /// The set that `key` and `range_end` mean on the wire.
     #[must_use]
     pub fn parse(key: &Bytes, range_end: &Bytes) -> Self {
-        let end = match range_end.as_ref() {
-            [] => KeyRangeEnd::One,
-            [0] => KeyRangeEnd::Open,
-            _ => KeyRangeEnd::Before(range_end.clone()),
+        let end = match KeyRangeEnd::parse(range_end) {
+            KeyRangeEnd::One => KeyRangeEnd::One,
+            KeyRangeEnd::Before(_) => KeyRangeEnd::Before(range_end.clone()),
+            KeyRangeEnd::Open => KeyRangeEnd::Open,
         };
         Self { key: key.clone(), end }
     }

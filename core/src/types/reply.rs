@@ -205,6 +205,10 @@ pub enum Rejected {
     AuthNotEnabled,
     /// Wrong user or password.
     AuthFailed,
+    /// The member that was asked for a token has no key to sign one with.
+    VerifyOnly,
+    /// A user without a password does not get in with one; a hash that is none counts the same.
+    NoPasswordUser,
     /// The token is not, or no longer, valid.
     InvalidAuthToken,
     /// The user that the whole store depends on cannot be removed.

@@ -11,7 +11,8 @@ use core::ops::Bound;
 use super::live::select;
 use super::registry::GroupId;
 use super::watcher::{Events, Filter, State};
-use super::{Change, Delivery, Payload, SendResult, WatcherId, Watchers, mutated};
+use super::{Change, Delivery, Payload, SendResult, WatcherId, Watchers};
+use crate::mutants::mutated;
 
 /// A part of the history: everything that happened from one revision to another, both included.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
@@ -39,24 +40,31 @@ impl Watchers {
     /// Everything below `compacted` is gone: ends the laggards that need it. One whose stream is full is told later.
     pub fn on_compacted(&mut self, compacted: i64, deliver: &mut impl FnMut(Delivery) -> SendResult) {
         #[cfg(mutants)]
-        let mut told = Vec::new();
+        if mutated!(EndToldAgain) {
+            return self.tell_ends_again(compacted, deliver);
+        }
         while let Some((next, id)) = self.laggards.first().copied().filter(|(next, _)| *next < compacted) {
             self.laggards.remove(&(next, id));
-            let compacted = if mutated!(self, CompactionOneTooFar) { compacted + 1 } else { compacted };
+            let compacted = if mutated!(CompactionOneTooFar) { compacted + 1 } else { compacted };
             if deliver(Delivery { to: id, what: Payload::Compacted { compacted } }) == SendResult::Full {
                 self.stream(id.stream).stalled.insert(id.id);
-                continue;
-            }
-            #[cfg(mutants)]
-            if mutated!(self, EndToldAgain) {
-                told.push((next, id));
                 continue;
             }
             self.slow -= 1;
             self.watcher(id).state = State::Compacted;
         }
-        #[cfg(mutants)]
-        self.laggards.extend(told);
+    }
+
+    /// The bug: ends nobody, and tells all so.
+    #[cfg(mutants)]
+    fn tell_ends_again(&mut self, compacted: i64, deliver: &mut impl FnMut(Delivery) -> SendResult) {
+        let overtaken: Vec<_> = self.laggards.iter().copied().take_while(|(next, _)| *next < compacted).collect();
+        for (next, id) in overtaken {
+            if deliver(Delivery { to: id, what: Payload::Compacted { compacted } }) == SendResult::Full {
+                self.laggards.remove(&(next, id));
+                self.stream(id.stream).stalled.insert(id.id);
+            }
+        }
     }
 
     /// A chunk was read: everybody whose cursor lies in it gets its part.
@@ -67,7 +75,7 @@ impl Watchers {
         let mut parts = Parts::new(chunk, self.select_for(&readers, &chunk.changes));
         for id in readers {
             let group = self.registry.home(id);
-            let (position, forgets_filter) = (self.position, mutated!(self, LaggardUnfiltered));
+            let (position, forgets_filter) = (self.position, mutated!(LaggardUnfiltered));
             let watcher = self.watcher(id);
             let cursor = watcher.next;
             let filter = if forgets_filter { Filter::default() } else { watcher.interest.filter };
@@ -86,11 +94,11 @@ impl Watchers {
     /// A laggard was offered everything below `next`.
     fn move_on(&mut self, id: WatcherId, cursor: i64, next: i64, taken: SendResult) {
         self.laggards.remove(&(cursor, id));
-        if taken == SendResult::Full && !mutated!(self, OverflowDropsTail) {
+        if taken == SendResult::Full && !mutated!(OverflowDropsTail) {
             self.stream(id.stream).stalled.insert(id.id);
             return;
         }
-        let (position, skips) = (self.position, mutated!(self, GapAtCatchUp));
+        let (position, skips) = (self.position, mutated!(GapAtCatchUp));
         let watcher = self.watcher(id);
         watcher.raise(next);
         let next = watcher.next;

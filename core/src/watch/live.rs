@@ -6,7 +6,8 @@ use alloc::vec::Vec;
 
 use super::registry::{GroupId, Registry};
 use super::watcher::{Events, Filter, State};
-use super::{Change, Delivery, Payload, RevisionEvents, SendResult, StreamId, Watchers, mutated};
+use super::{Change, Delivery, Payload, RevisionEvents, SendResult, StreamId, Watchers};
+use crate::mutants::mutated;
 
 impl Watchers {
     /// The next revision: it is offered to every follower that wants it. Whoever's stream is full lags from here on.
@@ -17,7 +18,7 @@ impl Watchers {
         for (group, picked) in select(&self.registry, &happened.changes) {
             let mut cuts = FilteredEvents::new(&happened.changes, picked);
             for (id, watcher) in self.registry.members_mut(group) {
-                if mutated!(self, FutureStartIgnored) {
+                if mutated!(FutureStartIgnored) {
                     watcher.next = watcher.next.min(revision);
                 }
                 if watcher.state != State::Following || revision < watcher.next {
@@ -27,15 +28,15 @@ impl Watchers {
                 if events.is_empty() {
                     continue;
                 }
-                if mutated!(self, RevisionTorn) {
+                if mutated!(RevisionTorn) {
                     events = Arc::new(events.iter().take(1).cloned().collect());
                 }
                 watcher.on_events();
                 let what = Payload::Events { revision, events, interest: watcher.interest };
-                if deliver(Delivery { to: id, what }) == SendResult::Full && !mutated!(self, OverflowDropsTail) {
+                if deliver(Delivery { to: id, what }) == SendResult::Full && !mutated!(OverflowDropsTail) {
                     watcher.state = State::Lagging;
                     stalled.push(id);
-                    if !mutated!(self, LiveKeepsCursor) {
+                    if !mutated!(LiveKeepsCursor) {
                         watcher.raise(revision);
                     }
                 }
@@ -51,7 +52,7 @@ impl Watchers {
     /// What happened up to `upto` can no longer be told live: every follower lags.
     pub fn fell_behind(&mut self, upto: i64) {
         assert!(self.position <= upto, "the position never goes down");
-        let keeps_cursor = mutated!(self, LiveKeepsCursor);
+        let keeps_cursor = mutated!(LiveKeepsCursor);
         for (id, watcher) in self.registry.all_mut() {
             if watcher.state != State::Following {
                 continue;

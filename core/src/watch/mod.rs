@@ -164,54 +164,7 @@ pub struct Watchers {
     turn: i64,
     /// Watchers that do not follow.
     slow: usize,
-    /// The known bug that they carry, in builds that prove the checkers can fail.
-    #[cfg(mutants)]
-    pub mutant: Option<Mutant>,
 }
-
-/// A known bug of watching.
-#[cfg(mutants)]
-#[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
-pub enum Mutant {
-    /// A laggard follows after its first chunk, whatever is left.
-    GapAtCatchUp,
-    /// Live events reach watchers that start later (etcd issue 20221b).
-    FutureStartIgnored,
-    /// Progress is told below a watcher's start (etcd issue 20221a).
-    ProgressBelowStart,
-    /// Progress is told although some watcher of the stream lags (etcd issue 15220).
-    ProgressAhead,
-    /// What a full stream does not take is lost (etcd issue 17529).
-    OverflowDropsTail,
-    /// Live delivery does not move the cursor (etcd issue 15271).
-    LiveKeepsCursor,
-    /// Of a revision with several changes only the first is told.
-    RevisionTorn,
-    /// Filters are forgotten when a watcher lags.
-    LaggardUnfiltered,
-    /// Whoever is behind a compaction is told of one that is further on.
-    CompactionOneTooFar,
-    /// Whoever is behind a compaction is told so again and again (etcd issue 22294).
-    EndToldAgain,
-    /// Followers are offered nothing while somebody lags.
-    FollowersWait,
-    /// Progress is reported once, and never again.
-    ReportedOnce,
-    /// A step for laggards reads all that the first one lacks (etcd issue 22264).
-    ChunkUnbounded,
-}
-
-/// Whether watchers carry the named bug. Always `false`, and free, in a normal build.
-macro_rules! mutated {
-    ($value:expr, $mutant:ident) => {{
-        #[cfg(mutants)]
-        let mutated = $value.mutant == Some($crate::watch::Mutant::$mutant);
-        #[cfg(not(mutants))]
-        let mutated = false;
-        mutated
-    }};
-}
-pub(crate) use mutated;
 
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 struct Stream {

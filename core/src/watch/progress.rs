@@ -6,7 +6,8 @@
 use alloc::vec::Vec;
 
 use super::watcher::State;
-use super::{StreamId, WatcherId, Watchers, mutated};
+use super::{StreamId, WatcherId, Watchers};
+use crate::mutants::mutated;
 
 /// Whether the next tick reports.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
@@ -38,7 +39,7 @@ impl Watchers {
             let was_due = watcher.reporting.replace(Reporting::Due) == Some(Reporting::Due);
             if was_due && is_told_all {
                 reports.push(id);
-                if mutated!(self, ReportedOnce) {
+                if mutated!(ReportedOnce) {
                     self.stream(stream).reporting.remove(&id.id);
                 }
             }
@@ -49,7 +50,7 @@ impl Watchers {
     /// Whether a watcher was offered everything up to the position, and that is worth telling.
     fn is_told_all(&self, id: WatcherId) -> bool {
         let watcher = self.registry.get(id).expect("the registry named it");
-        let follows = watcher.state == State::Following || mutated!(self, ProgressAhead);
-        follows && (watcher.start <= self.position || mutated!(self, ProgressBelowStart))
+        let follows = watcher.state == State::Following || mutated!(ProgressAhead);
+        follows && (watcher.start <= self.position || mutated!(ProgressBelowStart))
     }
 }

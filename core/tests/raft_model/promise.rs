@@ -28,7 +28,7 @@ pub(crate) enum Promise {
     AppliedIsDurable,
     /// Members that have applied the same know the same members.
     SameConfiguration,
-    /// An heir has the whole log when it is told to campaign.
+    /// A transferee has the whole log when it is told to campaign.
     HeirIsComplete,
     /// A read sees everything that was committed before it was asked.
     FreshReads,

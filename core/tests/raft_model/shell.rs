@@ -102,7 +102,7 @@ impl World {
             Message::AppendAccepted { index, .. } if self.members[at].disk.last() < *index => {
                 self.broken.get_or_insert(Promise::AcknowledgedIsDurable);
             }
-            // A leader that retires has no time to wait for its heir.
+            // A leader that retires has no time to wait for its transferee.
             Message::TimeoutNow { .. }
                 if raft.is_leader() && self.members[place_of(to)].disk.last() < raft.last().index =>
             {

@@ -26,7 +26,7 @@ pub(crate) const CHANGED: &str = "the membership changed as planned";
 /// A store took another one's place.
 pub(crate) const INSTALLED: &str = "a snapshot is installed";
 /// Somebody campaigned on request.
-pub(crate) const INHERITED: &str = "an heir leads";
+pub(crate) const INHERITED: &str = "a transferee leads";
 
 /// How often each thing may happen. What has no bound here is bounded by what causes it.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, PartialEq)]

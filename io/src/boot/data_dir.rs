@@ -5,6 +5,9 @@
 
 use crate::fault::Obstacle;
 
+/// The cause of a [`DataDir::Damaged`] whose path is something else, a file for instance.
+pub(super) const NO_DIRECTORY: &str = "not a directory";
+
 /// The data directory (and the WAL directory, where it lies apart).
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum DataDir {

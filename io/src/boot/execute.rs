@@ -31,7 +31,7 @@ use crate::store::Store;
 use crate::store::backend::Backend;
 use crate::store::batch::Applied;
 use crate::store::leases::LeaseSettings;
-use crate::wal::{self, AppliedFloor, Metadata, Options, Wal, WalError};
+use crate::wal::{self, AppliedFloor, Metadata, Opened, Options, Wal, WalError};
 
 /// What a start needs to know.
 #[derive(Clone, Debug)]
@@ -50,9 +50,6 @@ pub struct Start {
     pub leases: LeaseSettings,
     /// Rows of the store that are worked into the index at a time.
     pub gathered_rows_max: usize,
-    /// The known bug that it carries, in builds that prove the checkers can fail.
-    #[cfg(mutants)]
-    pub mutant: Option<crate::mutants::Mutant>,
 }
 
 /// A member that may run.
@@ -73,9 +70,6 @@ pub struct Booted<D: Disk, B> {
     pub others: Vec<Member>,
     /// The directory is this process's while it lives.
     pub claim: DataDirLock<D::File>,
-    /// The known bug that it carries, in builds that prove the checkers can fail.
-    #[cfg(mutants)]
-    pub mutant: Option<crate::mutants::Mutant>,
 }
 
 /// Why a member did not start.
@@ -132,12 +126,7 @@ where
     O: Fn(PathBuf) -> F,
 {
     let (claim, Planned { plan, notices }) = take(disk, start).await?;
-    let options = Options {
-        segment_bytes: start.segment_bytes,
-        #[cfg(mutants)]
-        mutant: start.mutant,
-        ..Options::new(start.places.wal_dir.clone())
-    };
+    let options = Options { segment_bytes: start.segment_bytes, ..Options::new(start.places.wal_dir.clone()) };
     let wal_parent =
         options.dir.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
     disk.create_dir_all(wal_parent).await.map_err(Fault::disk("create", wal_parent))?;
@@ -157,14 +146,15 @@ where
     let believed = snap::newest_name(disk, &start.places.snap()).await?.unwrap_or(LogPosition::ZERO);
     let directory = start.places.store();
     let backend = open(directory.clone()).await?;
-    if !mutated!(start, StoreNameNotSynced) {
+    if !mutated!(StoreNameNotSynced) {
         // The store's engine makes its files and syncs their bytes, not their names; without them a mark in the log would lead nowhere.
         disk.sync_dir(&directory).await.map_err(Fault::disk("sync", &directory))?;
     }
     let store = Store::load_in_steps_of(start.gathered_rows_max, backend, start.leases).await?;
     #[cfg(mutants)]
-    store.infect(start.mutant)?;
-    let (mut wal, mut recovered, base) = Wal::open_newest(disk.clone(), options, believed, floor(&store)).await?;
+    store.spoil()?;
+    let Opened { mut wal, mut recovered, mark: base } =
+        Wal::open_newest(disk.clone(), options, believed, floor(&store)).await?;
     check_applied(store.applied(), base, &recovered.entries)
         .map_err(|cause| Fault::Unfit { path: directory, cause })?;
     let metadata = recovered.metadata;
@@ -178,18 +168,7 @@ where
         Restored { hard_state: recovered.hard_state, base, configuration, entries: recovered.entries, applied };
     let raft =
         Raft::restore(Config { id: metadata.member, ..start.raft.clone() }, restored).map_err(BootError::Malformed)?;
-    Ok(Booted {
-        raft,
-        store,
-        wal,
-        metadata,
-        marked: base.index,
-        notices,
-        others,
-        claim,
-        #[cfg(mutants)]
-        mutant: start.mutant,
-    })
+    Ok(Booted { raft, store, wal, metadata, marked: base.index, notices, others, claim })
 }
 
 /// How far the log reaches if it is that of the only voter.
@@ -228,7 +207,7 @@ async fn take<D: Disk>(disk: &D, start: &Start) -> Result<(DataDirLock<D::File>,
     decide(inspect(disk, &start.places).await)?;
     match claim(disk, &start.places).await {
         Ok(claim) => {
-            super::received::settle(disk, &start.places, mutated!(start, NewestFileInstalled)).await?;
+            super::received::settle(disk, &start.places, mutated!(NewestFileInstalled)).await?;
             Ok((claim, decide(inspect(disk, &start.places).await)?))
         }
         Err(found) => Err(decide(found)

@@ -8,7 +8,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::data_dir::{DataDir, MemberDir, Presence};
+use super::data_dir::{DataDir, MemberDir, NO_DIRECTORY, Presence};
 use crate::disk::{Access, Disk, File as _, Kind, Lock};
 use crate::fault::{Fault, Obstacle};
 
@@ -105,6 +105,9 @@ pub async fn claim<D: Disk>(disk: &D, places: &MemberPaths) -> Result<DataDirLoc
 /// The file that is made and removed to see whether one can be made; etcd uses the same name.
 const TOUCH: &str = ".touch";
 
+/// Where a member keeps the certificates that it makes for itself; etcd uses the same name.
+const CERTIFICATES: &str = "fixtures";
+
 /// In our store from the moment it has its name until etcd's has another one.
 pub(super) const MARKER: &str = "importing";
 
@@ -114,8 +117,11 @@ async fn look<D: Disk>(disk: &D, places: &MemberPaths) -> Result<DataDir, DataDi
         return Ok(with_log_apart(log, DataDir::Absent));
     };
     let has = |name: &str| names.iter().any(|other| other == name);
-    let foreign: Vec<String> =
-        names.iter().filter(|name| !matches!(name.as_str(), "member" | "proxy" | TOUCH)).cloned().collect();
+    let foreign: Vec<String> = names
+        .iter()
+        .filter(|name| !matches!(name.as_str(), "member" | "proxy" | CERTIFICATES | TOUCH))
+        .cloned()
+        .collect();
     match (has("member"), has("proxy")) {
         (true, true) => return Ok(DataDir::Both),
         (false, true) => return Ok(DataDir::Proxy),
@@ -182,7 +188,7 @@ async fn names_of<D: Disk>(disk: &D, directory: &Path) -> Result<Vec<String>, Da
 async fn list_names<D: Disk>(disk: &D, directory: &Path) -> Result<Option<Vec<String>>, DataDir> {
     match disk.stat(directory).await {
         Ok(stat) if stat.kind == Kind::Directory => {}
-        Ok(_) => return Err(damaged(directory, "not a directory")),
+        Ok(_) => return Err(damaged(directory, NO_DIRECTORY)),
         Err(error) if is_absent(&error) => return Ok(None),
         Err(error) => return Err(unreadable(disk, directory, &error).await),
     }
@@ -195,7 +201,7 @@ async fn list_names<D: Disk>(disk: &D, directory: &Path) -> Result<Option<Vec<St
 async fn expect_directory<D: Disk>(disk: &D, path: &Path) -> Result<(), DataDir> {
     match disk.stat(path).await {
         Ok(stat) if stat.kind == Kind::Directory => Ok(()),
-        Ok(_) => Err(damaged(path, "not a directory")),
+        Ok(_) => Err(damaged(path, NO_DIRECTORY)),
         Err(error) => Err(unreadable(disk, path, &error).await),
     }
 }

@@ -17,6 +17,8 @@ pub struct Machine {
 pub const FDS_RESERVED: u64 = 150;
 /// Of those, what this member opens itself: files, and connections to other members.
 const FDS_OWN: u64 = 86;
+/// Connections to the port for metrics: a few programs watch a member.
+const MONITORS_MAX: u64 = 64;
 
 /// How many connections are taken, so that the log, snapshots and copies can be opened whoever connects.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -33,6 +35,13 @@ impl Connections {
     pub fn within(fd_limit: u64) -> Self {
         let reserved = (fd_limit / 8).clamp(FDS_RESERVED, FDS_OWN + CONNECTIONS_MAX as u64);
         Self { clients: fd_limit.saturating_sub(reserved), peers: reserved - FDS_OWN }
+    }
+
+    /// Sets some of the clients' places apart for those who watch the member: they get in when clients hold all others. How many.
+    pub fn set_apart_monitors(&mut self) -> u64 {
+        let monitors = (self.clients / 16).clamp(1, MONITORS_MAX);
+        self.clients = self.clients.saturating_sub(monitors).max(1);
+        monitors
     }
 }
 
@@ -86,6 +95,12 @@ mod tests {
         assert_eq!([151, 1_024, 4_096].map(of), [(1, 64), (874, 64), (3_584, 426)]);
         assert_eq!(of(1 << 20), ((1 << 20) - 1_110, 1_024));
         assert_eq!(of(u64::MAX).1, 1_024);
+        let monitored = |fd_limit| {
+            let mut connections = Connections::within(fd_limit);
+            let monitors = connections.set_apart_monitors();
+            (connections.clients, monitors)
+        };
+        assert_eq!([151, 1_024, 4_096].map(monitored), [(1, 1), (820, 54), (3_520, 64)]);
     }
 
     #[test]

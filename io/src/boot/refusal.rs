@@ -4,6 +4,7 @@
 
 use detcd_core::ids::MemberId;
 
+use super::data_dir::NO_DIRECTORY;
 use super::url::UrlFault;
 use crate::fault::Obstacle;
 
@@ -174,6 +175,9 @@ impl StartRefusal {
             Self::LogInside => "start without --wal-dir, or move the files of member/wal there first".to_owned(),
             Self::StoreWithoutLog => {
                 "was this member started with --wal-dir before? Give the same one; a store without its log is not started".to_owned()
+            }
+            Self::Damaged { cause, .. } if cause == NO_DIRECTORY => {
+                "something else lies where a directory belongs: move it away, or name another path".to_owned()
             }
             Self::Damaged { .. } => "nothing was changed; see what lies at this path, and whether the disk fails (dmesg)".to_owned(),
             Self::Barred { obstacle: Some(obstacle), .. } => obstacle.hint().to_owned(),

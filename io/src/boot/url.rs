@@ -146,6 +146,18 @@ impl Scheme {
             Self::Unixs => "unixs",
         }
     }
+
+    /// Whether TLS is spoken.
+    #[must_use]
+    pub const fn is_secure(self) -> bool {
+        matches!(self, Self::Https | Self::Unixs)
+    }
+
+    /// Whether it is a path of the file system.
+    #[must_use]
+    pub const fn is_local(self) -> bool {
+        matches!(self, Self::Unix | Self::Unixs)
+    }
 }
 
 impl fmt::Display for Url {

@@ -3,7 +3,7 @@
 use detcd_core::membership::Downgrade;
 use serde::Deserialize;
 
-use super::member::go_json;
+use super::json::go_json;
 
 #[derive(Deserialize)]
 struct Json {

@@ -266,6 +266,40 @@ pub enum Field {
     LeaseRevoke = 9,
     /// `lease_checkpoint`.
     LeaseCheckpoint = 11,
+    /// `auth_enable`.
+    AuthEnable = 1000,
+    /// `auth_disable`.
+    AuthDisable = 1011,
+    /// `authenticate`.
+    Authenticate = 1012,
+    /// `auth_status`.
+    AuthStatus = 1013,
+    /// `auth_user_add`.
+    AuthUserAdd = 1100,
+    /// `auth_user_delete`.
+    AuthUserDelete = 1101,
+    /// `auth_user_get`.
+    AuthUserGet = 1102,
+    /// `auth_user_change_password`.
+    AuthUserChangePassword = 1103,
+    /// `auth_user_grant_role`.
+    AuthUserGrantRole = 1104,
+    /// `auth_user_revoke_role`.
+    AuthUserRevokeRole = 1105,
+    /// `auth_user_list`.
+    AuthUserList = 1106,
+    /// `auth_role_list`.
+    AuthRoleList = 1107,
+    /// `auth_role_add`.
+    AuthRoleAdd = 1200,
+    /// `auth_role_delete`.
+    AuthRoleDelete = 1201,
+    /// `auth_role_get`.
+    AuthRoleGet = 1202,
+    /// `auth_role_grant_permission`.
+    AuthRoleGrantPermission = 1203,
+    /// `auth_role_revoke_permission`.
+    AuthRoleRevokePermission = 1204,
     /// `cluster_version_set`.
     ClusterVersionSet = 1300,
     /// `cluster_member_attr_set`.
@@ -277,18 +311,12 @@ pub enum Field {
 /// The number of the header's field.
 const HEADER: u32 = 100;
 
-/// The payload that carries `message` in `field` under `ticket`, with nobody's name on it.
+/// The payload that carries `message` in `field` under `ticket`, with the name of whoever asks for it.
 ///
 /// Written field by field, in the order of their numbers: the generated struct has a place for every request there is, and moving it about
 /// costs more than the encoding.
 #[must_use]
-pub fn encode(ticket: Ticket, field: Field, message: &impl prost::Message) -> Bytes {
-    encode_for(ticket, AuthInfo::default(), field, message)
-}
-
-/// The same with the name of whoever asks for it.
-#[must_use]
-pub fn encode_for(ticket: Ticket, info: AuthInfo, field: Field, message: &impl prost::Message) -> Bytes {
+pub fn encode(ticket: Ticket, info: AuthInfo, field: Field, message: &impl prost::Message) -> Bytes {
     let header = pb::RequestHeader { id: ticket.0, username: info.username, auth_revision: info.revision };
     let number = field as u32;
     let len = message::encoded_len(number, message) + message::encoded_len(HEADER, &header);
@@ -347,15 +375,15 @@ mod tests {
         let op = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put.clone())) };
         let txn = pb::TxnRequest { compare: vec![pb::Compare::default()], success: vec![op], failure: Vec::new() };
         for payload in [
-            encode(Ticket(7), Field::Put, &put),
-            encode(Ticket(u64::MAX), Field::DeleteRange, &delete),
-            encode(Ticket(9), Field::Txn, &txn),
+            encode(Ticket(7), AuthInfo::default(), Field::Put, &put),
+            encode(Ticket(u64::MAX), AuthInfo::default(), Field::DeleteRange, &delete),
+            encode(Ticket(9), AuthInfo::default(), Field::Txn, &txn),
         ] {
             assert!(decode_common(&payload).is_some());
             assert_eq!(decode(payload.clone()).expect("our own payload"), thoroughly(&payload));
         }
         let set = detcd_proto::membershippb::ClusterVersionSetRequest { ver: "3.7.0".into() };
-        let payload = encode(Ticket(1), Field::ClusterVersionSet, &set);
+        let payload = encode(Ticket(1), AuthInfo::default(), Field::ClusterVersionSet, &set);
         assert!(decode_common(&payload).is_none());
         assert_eq!(decode(payload.clone()).expect("our own payload"), thoroughly(&payload));
     }

@@ -1,10 +1,10 @@
 //! A member as JSON, in the bytes that Go's encoder would write: the rows of bucket `members` and the context of membership changes.
 
-use std::fmt::Write as _;
-
 use detcd_core::ids::MemberId;
 use detcd_core::membership::Member;
 use serde::{Deserialize, Deserializer};
+
+use super::json::go_json;
 
 /// A membership change's context: a member, or the promotion of one.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -77,7 +77,7 @@ pub fn decode_list(bytes: &[u8]) -> Result<Vec<Member>, serde_json::Error> {
 /// The JSON of `member`: fields in etcd's order, empty ones left out except the peer URLs.
 #[must_use]
 pub fn encode(member: &Member) -> Vec<u8> {
-    let mut text = format!("{{\"id\":{},\"peerURLs\":{}", member.id.0, list(&member.peer_urls));
+    let mut text = format!("{{\"id\":{},\"peerURLs\":{}", member.id.0, go_json(&member.peer_urls));
     if member.is_learner {
         text.push_str(",\"isLearner\":true");
     }
@@ -87,7 +87,7 @@ pub fn encode(member: &Member) -> Vec<u8> {
     }
     if !member.client_urls.is_empty() {
         text.push_str(",\"clientURLs\":");
-        text.push_str(&list(&member.client_urls));
+        text.push_str(&go_json(&member.client_urls));
     }
     text.push('}');
     text.into_bytes()
@@ -97,34 +97,6 @@ pub fn encode(member: &Member) -> Vec<u8> {
 #[must_use]
 pub fn encode_promotion(id: MemberId) -> Vec<u8> {
     format!("{{\"id\":{},\"peerURLs\":null,\"isPromote\":true}}", id.0).into_bytes()
-}
-
-fn list(texts: &[String]) -> String {
-    let texts: Vec<String> = texts.iter().map(|text| go_json(text)).collect();
-    format!("[{}]", texts.join(","))
-}
-
-/// A JSON string as Go's encoder writes it: HTML's three characters and two line separators are escaped as well.
-pub(super) fn go_json(text: &str) -> String {
-    let mut out = String::with_capacity(text.len() + 2);
-    out.push('"');
-    for character in text.chars() {
-        match character {
-            '"' => out.push_str("\\\""),
-            '\\' => out.push_str("\\\\"),
-            '\n' => out.push_str("\\n"),
-            '\r' => out.push_str("\\r"),
-            '\t' => out.push_str("\\t"),
-            '\u{8}' => out.push_str("\\b"),
-            '\u{c}' => out.push_str("\\f"),
-            '\0'..='\u{1f}' | '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => {
-                write!(out, "\\u{:04x}", u32::from(character)).expect("a String takes every write");
-            }
-            _ => out.push(character),
-        }
-    }
-    out.push('"');
-    out
 }
 
 #[cfg(test)]
@@ -151,10 +123,5 @@ mod tests {
         let context = decode_context(br#"{"id":5,"peerURLs":null,"isPromote":true}"#).expect("etcd's JSON");
         assert!(context.is_promote);
         assert_eq!(context.member.id, MemberId(5));
-    }
-
-    #[test]
-    fn control_characters_are_escaped_as_go_escapes_them() {
-        assert_eq!(go_json("\"\\\n\r\t\u{8}\u{c}\u{1}\u{7f}é"), "\"\\\"\\\\\\n\\r\\t\\b\\f\\u0001\u{7f}é\"");
     }
 }

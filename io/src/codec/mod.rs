@@ -5,6 +5,7 @@ mod deep;
 pub mod downgrade;
 pub mod entry;
 pub mod fuzz;
+pub mod json;
 pub mod member;
 pub mod request;
 mod v2;

@@ -1,4 +1,4 @@
-//! The fields of protobuf messages, for what is read too often to go the long way round a generated message.
+//! The fields of protobuf messages, for what is read too often to go the long way round a generated message. What is written takes its numbers from `prost::encoding`.
 //!
 //! Whoever reads by these takes only what every member writes, and leaves everything else to the generated code, errors included.
 
@@ -60,15 +60,9 @@ fn take<'a>(bytes: &mut &'a [u8], length: usize) -> Option<&'a [u8]> {
     Some(taken)
 }
 
-/// How many bytes a number takes where it is written as short as can be.
-pub(crate) const fn number_bytes(value: u64) -> usize {
-    let bits = 64 - (value | 1).leading_zeros() as usize;
-    bits.div_ceil(7)
-}
-
 #[cfg(test)]
 mod tests {
-    use prost::encoding::encode_varint;
+    use prost::encoding::{encode_varint, encoded_len_varint};
 
     use super::*;
 
@@ -78,12 +72,11 @@ mod tests {
             for value in [(1_u64 << shift) - 1, 1 << shift, (1 << shift) + 1, u64::MAX - shift] {
                 let mut written = Vec::new();
                 encode_varint(value, &mut written);
-                assert_eq!(written.len(), number_bytes(value), "{value}");
                 written.push(0x80);
                 let mut rest = &written[..];
                 assert_eq!(number(&mut rest), Some(value));
                 assert_eq!(rest, [0x80]);
-                assert_eq!(number(&mut &written[..number_bytes(value) - 1]), None, "{value} cut off");
+                assert_eq!(number(&mut &written[..encoded_len_varint(value) - 1]), None, "{value} cut off");
             }
         }
         assert_eq!(number(&mut &[&[0xff; 9][..], &[2]].concat()[..]), None, "more than 64 bits");

@@ -145,17 +145,11 @@ impl<B: Backend> Durability<B> {
         self.settings.catch_up_entries
     }
 
-    /// The known bug that the member carries.
-    #[cfg(mutants)]
-    pub(super) const fn mutant(&self) -> Option<crate::mutants::Mutant> {
-        self.settings.mutant
-    }
-
     /// Whether the overlay may grow.
     pub(super) fn has_room_to_apply(&self) -> bool {
         let (operations, bytes) = self.store.pending();
         let OverlayMax { operations: operations_max, bytes: bytes_max } = self.settings.overlay_max;
-        operations < operations_max && bytes < bytes_max || mutated!(self.settings, OverlayUnbounded)
+        operations < operations_max && bytes < bytes_max || mutated!(OverlayUnbounded)
     }
 
     /// What is applied in one turn.
@@ -174,7 +168,7 @@ impl<B: Backend> Durability<B> {
 
     /// Whether what is applied may be read at once. It may.
     pub(super) fn may_read(&self) -> bool {
-        !mutated!(self.settings, ReadsWaitForBatch) || self.due.is_none()
+        !mutated!(ReadsWaitForBatch) || self.due.is_none()
     }
 
     /// When something here is due.
@@ -209,14 +203,14 @@ impl<B: Backend> Durability<B> {
     pub(super) fn on_completion(&mut self, completion: Option<Completion>) -> Result<(), Fault> {
         match completion {
             Some(Completion::Committed { applied, size }) => {
-                if !mutated!(self.settings, OverlayDroppedAtSeal) {
+                if !mutated!(OverlayDroppedAtSeal) {
                     self.store.retire(size);
                 }
                 self.store_full = false;
                 for flushed in self.flushes.sealed.drain(..) {
                     let _ = flushed.send(());
                 }
-                let behind = mutated!(self.settings, MarkBeforeStoreDurable);
+                let behind = mutated!(MarkBeforeStoreDurable);
                 self.consider_mark(if behind { self.store.applied() } else { applied })?;
             }
             Some(Completion::StoreFull) => {
@@ -277,7 +271,7 @@ impl<B: Backend> Durability<B> {
             self.due = None;
             let batch = self.store.seal();
             self.flushes.sealed = std::mem::take(&mut self.flushes.open);
-            if mutated!(self.settings, OverlayDroppedAtSeal) {
+            if mutated!(OverlayDroppedAtSeal) {
                 self.store.retire(self.store.size());
             }
             self.try_job(Job::Commit(batch))?;

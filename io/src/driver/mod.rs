@@ -18,13 +18,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use detcd_core::ids::{Index, MemberId, Term};
-use detcd_core::raft::effect::Ignored;
 use detcd_core::raft::role::Role;
-use detcd_core::raft::{Cause, Effect, Effects, Input, Limits, Message, Raft, Refusal, Timer, coalesce};
+use detcd_core::raft::{
+    Cause, Effect, Effects, Input, Limits, LogLost, Message, Raft, Received, Refusal, Timer, coalesce,
+};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::gauges::{Gauges, count};
 use crate::limits;
+use crate::mutants::mutated;
 
 use self::durability::Durability;
 pub use self::observer::EngineObserver;
@@ -72,9 +74,6 @@ pub struct Settings {
     pub marked: Index,
     /// The seed of request ids.
     pub wall_millis: u64,
-    /// The known bug that it carries, in builds that prove the checkers can fail.
-    #[cfg(mutants)]
-    pub mutant: Option<crate::mutants::Mutant>,
 }
 
 /// The driver's ends of its queues to the log writer and the committer.
@@ -89,13 +88,13 @@ pub struct WorkerQueues {
     /// From the committer.
     pub completions: mpsc::Receiver<Completion>,
     /// To and from those who carry whole stores.
-    pub carriers: SnapshotQueues,
+    pub snapshot_workers: SnapshotQueues,
 }
 
 /// The driver's ends of its queues to those who carry whole stores.
 #[derive(Debug)]
 pub struct SnapshotQueues {
-    /// To the shipper: who needs a copy of the store.
+    /// To the snapshot sender: who needs a copy of the store.
     pub wanted: mpsc::Sender<MemberId>,
     /// To the installer.
     pub installs: mpsc::Sender<install_snapshot::Job>,
@@ -115,7 +114,7 @@ pub struct Driver<B> {
     harvest: ApplyReport,
     line: Line,
     turnover: SnapshotTransfers,
-    asker: DriverHandle,
+    handle: DriverHandle,
     onlooker: Observed,
 }
 
@@ -172,15 +171,12 @@ impl<B: Backend> Driver<B> {
         let (urgent_sender, urgent) = mpsc::channel(limits::URGENT_ASKS_MAX);
         let gauges = Arc::new(Gauges::default());
         let tickets = RequestIds::new(settings.member, settings.wall_millis);
-        let asker = DriverHandle::new(sender, urgent_sender, Arc::clone(&gauges), tickets);
+        let handle = DriverHandle::new(sender, urgent_sender, Arc::clone(&gauges), tickets);
         let applied = store.applied();
         gauges.tell_applied(applied.index, applied.term);
-        #[cfg_attr(not(mutants), expect(unused_mut, reason = "changed in builds with mutants"))]
-        let mut applier = Applier::new(store.clone());
+        let applier = Applier::new(store.clone());
         #[cfg(mutants)]
-        {
-            applier.mutant = settings.mutant.map(|mutant| (mutant, settings.member));
-        }
+        let applier = applier.of(settings.member);
         let driver = Self {
             raft,
             effects: Effects::new(),
@@ -192,10 +188,10 @@ impl<B: Backend> Driver<B> {
             harvest: ApplyReport::default(),
             line: Line::new(peers),
             turnover: SnapshotTransfers::default(),
-            asker: asker.clone(),
+            handle: handle.clone(),
             onlooker: Observed::default(),
         };
-        (driver, asker)
+        (driver, handle)
     }
 
     /// The same, looked at by `probe`.
@@ -219,9 +215,9 @@ impl<B: Backend> Driver<B> {
                 Wake::Stop => return self.durable.finish().await.map(|()| Ended::Stopped),
                 Wake::Asks(ask) => self.durable.first_ask = Some(ask),
                 Wake::Time | Wake::Sent => {}
-                Wake::Arrived(incoming) => self.on_arrived(incoming),
+                Wake::Arrived(incoming) => self.on_arrived(incoming)?,
                 Wake::Carried(SnapshotEvent::Shipment(shipment)) => self.on_shipment(shipment)?,
-                Wake::Carried(SnapshotEvent::Staged(staged)) => self.on_staged(staged),
+                Wake::Carried(SnapshotEvent::Staged(staged)) => self.on_staged(staged)?,
                 Wake::Urgent(ask) => urgent = Some(ask),
                 Wake::Report(report) => self.on_report(report)?,
                 Wake::Completion(completion) => self.durable.on_completion(completion)?,
@@ -230,7 +226,7 @@ impl<B: Backend> Driver<B> {
             if self.removed_due().is_some_and(|due| due <= now) {
                 return self.durable.finish().await.map(|()| Ended::Removed);
             }
-            self.take_arrivals();
+            self.take_arrivals()?;
             self.take_asks(urgent, now);
             self.take_reports()?;
             self.expire(now);
@@ -255,18 +251,26 @@ impl<B: Backend> Driver<B> {
         self.raft.step(input, &mut self.effects);
     }
 
-    /// Takes in what other members said, up to a bound.
-    fn take_arrivals(&mut self) {
-        for _ in 0..limits::ARRIVALS_PER_TURN {
-            let arrivals = self.line.arrivals();
-            let Some(incoming) = self.queues.flags.arrivals.take(|| arrivals.try_recv()) else { break };
-            self.on_arrived(incoming);
-        }
+    /// Lets the engine hear another member.
+    fn receive(&mut self, from: MemberId, message: Message) -> Result<Received, Fault> {
+        self.onlooker.on_step();
+        // A member that lost its log ends, as etcd's does.
+        self.raft.receive(from, message, &mut self.effects).map_err(|LogLost { leader }| Fault::LogLost { leader })
     }
 
-    fn on_arrived(&mut self, incoming: Incoming) {
+    /// Takes in what other members said, up to a bound.
+    fn take_arrivals(&mut self) -> Result<(), Fault> {
+        for _ in 0..limits::ARRIVALS_PER_TURN {
+            let arrivals = self.line.arrivals();
+            let Some(incoming) = arrivals.try_recv() else { break };
+            self.on_arrived(incoming)?;
+        }
+        Ok(())
+    }
+
+    fn on_arrived(&mut self, incoming: Incoming) -> Result<(), Fault> {
         let input = match incoming {
-            Incoming::Message { from, message } => Input::Received { from, message },
+            Incoming::Message { from, message } => return self.receive(from, message).map(drop),
             Incoming::Unreachable { member } => Input::Unreachable { member },
             Incoming::SnapshotSent { to, is_received } => Input::SnapshotSent { to, is_received },
             Incoming::Snapshot { from, message, path, answer } => {
@@ -277,10 +281,11 @@ impl<B: Backend> Driver<B> {
                     tracing::warn!(%by, "another member says that this one was removed from the cluster; it stops");
                     self.turnover.removed_due = Some(Instant::now());
                 }
-                return;
+                return Ok(());
             }
         };
         self.step(input);
+        Ok(())
     }
 
     /// Takes up what is waiting, up to a bound; what is urgent first, and even while the log writer lags.
@@ -305,7 +310,7 @@ impl<B: Backend> Driver<B> {
     /// Asks where the readers that have gathered may read, unless a question is open.
     fn ask_for_reads(&mut self) {
         if self.callers.wants_to_ask() {
-            let ticket = self.asker.ticket();
+            let ticket = self.handle.ticket();
             self.callers.ask(ticket, Instant::now());
             self.step(Input::ReadAsked { ticket });
         }
@@ -319,7 +324,7 @@ impl<B: Backend> Driver<B> {
                     return;
                 }
                 self.callers.add_proposal(ticket, answer);
-                count(&self.asker.gauges().counted().proposals);
+                count(&self.handle.gauges().counted().proposals);
                 self.step(Input::Proposed { ticket, kind, payload, only_in });
             }
             Request::Read { answer } => self.callers.add_read(answer),
@@ -358,7 +363,7 @@ impl<B: Backend> Driver<B> {
     }
 
     fn take_reports(&mut self) -> Result<(), Fault> {
-        while let Some(report) = self.queues.flags.reports.take(|| self.durable.lines.reports.try_recv().ok()) {
+        while let Ok(report) = self.durable.lines.reports.try_recv() {
             self.on_report(Some(report))?;
         }
         Ok(())
@@ -391,9 +396,7 @@ impl<B: Backend> Driver<B> {
     fn carry_out_once(&mut self, now: Instant) -> Result<(), Fault> {
         let mut effects = std::mem::take(&mut self.effects);
         #[cfg(mutants)]
-        if self.durable.mutant() == Some(crate::mutants::Mutant::MessagesReversed) {
-            crate::mutants::reverse_messages(&mut effects);
-        }
+        crate::mutants::reverse_messages(&mut effects);
         coalesce(&mut effects, Limits::DEFAULT.append_bytes_max);
         let mut lost = Vec::new();
         for effect in effects.drain(..) {
@@ -403,20 +406,20 @@ impl<B: Backend> Driver<B> {
                 Effect::Apply { entries } => self.applier.push(entries),
                 Effect::ReadReady { ticket, index } => {
                     if !self.callers.read_at(ticket, index) {
-                        count(&self.asker.gauges().counted().slow_reads);
+                        count(&self.handle.gauges().counted().slow_reads);
                     }
                 }
                 Effect::Refused { ticket, why } => self.callers.refuse(ticket, unanswered(why)),
                 Effect::LeaderChanged { term, leader } => {
                     self.timers.forget_heartbeats();
                     if leader.is_some() {
-                        count(&self.asker.gauges().counted().leader_changes);
+                        count(&self.handle.gauges().counted().leader_changes);
                     }
-                    tracing::info!(term = term.0, leader = leader.map(|id| id.to_string()), "leader changed");
-                }
-                // To go on would be to vote and to acknowledge without what others count on: as etcd's, it ends.
-                Effect::Ignored { from: Some(leader), why: Ignored::CommitBeyondLog } => {
-                    return Err(Fault::LogLost { leader });
+                    let id = self.raft.id();
+                    match leader {
+                        Some(leader) => tracing::info!("raft.node: {id} elected leader {leader} at term {term}"),
+                        None => tracing::info!("raft.node: {id} lost its leader at term {term}"),
+                    }
                 }
                 Effect::Ignored { from, why } => {
                     tracing::debug!(from = from.map(|id| id.to_string()), ?why, "ignored");
@@ -453,7 +456,7 @@ impl<B: Backend> Driver<B> {
                 Cause::Timeout => "no leader was heard",
                 Cause::Transfer => "the leader hands over",
             };
-            tracing::info!(term = term.0, why, "campaigning");
+            tracing::info!(term = term.0, why, "{} is starting a new election at term {term}", self.raft.id());
         }
     }
 
@@ -461,7 +464,7 @@ impl<B: Backend> Driver<B> {
     fn watch_heartbeat(&mut self, to: MemberId, now: Instant) {
         if let Some(late) = self.timers.late_by(to, now) {
             tracing::warn!(%to, ?late, "leader failed to send out heartbeat on time; took too long, leader is overloaded likely from slow disk");
-            count(&self.asker.gauges().counted().late_heartbeats);
+            count(&self.handle.gauges().counted().late_heartbeats);
         }
     }
 
@@ -479,7 +482,7 @@ impl<B: Backend> Driver<B> {
             let now = *done.insert(Instant::now());
             self.carry_out(now)?;
             let applied = self.durable.store.applied();
-            self.asker.gauges().tell_applied(applied.index, applied.term);
+            self.handle.gauges().tell_applied(applied.index, applied.term);
             for (ticket, answer) in self.harvest.answers.drain(..) {
                 self.callers.answer(ticket, answer);
             }
@@ -513,8 +516,7 @@ impl<B: Backend> Driver<B> {
 
     /// Lets the engine forget entries far behind, a good many at a time.
     fn trim(&mut self, applied: Index) {
-        #[cfg(mutants)]
-        if self.durable.mutant() == Some(crate::mutants::Mutant::LogNeverTrimmed) {
+        if mutated!(LogNeverTrimmed) {
             return;
         }
         let mut kept = self.durable.catch_up_entries();
@@ -529,8 +531,8 @@ impl<B: Backend> Driver<B> {
     }
 
     fn tell(&self) {
-        self.asker.gauges().tell_raft(&self.raft);
-        self.asker.gauges().tell_room(self.durable.is_full());
+        self.handle.gauges().tell_raft(&self.raft);
+        self.handle.gauges().tell_room(self.durable.is_full());
     }
 }
 

@@ -1,7 +1,7 @@
 //! The driver's line to other members: what is said goes to the transport, what arrives comes from its queue, and both follow the membership.
 //!
 //! With one exception: a leader that was removed is heard as long as the engine follows it. It learns of its own removal by the log, like everybody, maybe later than others, and it has to bring
-//! an heir up to date and to tell it so. Whoever cut it off at once would wait for an election timeout instead.
+//! a transferee up to date and to tell it so. Whoever cut it off at once would wait for an election timeout instead.
 
 use std::sync::Arc;
 
@@ -132,12 +132,12 @@ mod tests {
         assert!(!line.has_left(other), "nobody was removed");
 
         line.follow(&cluster(&[1, 3], &[2, 4]), leader);
-        assert_eq!((talks_to(), directory.standing(MemberId(2))), (vec![3, 2], PeerStatus::Member));
-        assert_eq!(directory.standing(MemberId(4)), PeerStatus::Removed, "no leader");
+        assert_eq!((talks_to(), directory.status_of(MemberId(2))), (vec![3, 2], PeerStatus::Member));
+        assert_eq!(directory.status_of(MemberId(4)), PeerStatus::Removed, "no leader");
         assert!(!line.has_left(leader) && line.has_left(other) && line.has_left(None));
 
         line.follow(&cluster(&[1, 3], &[2, 4]), other);
-        assert_eq!((talks_to(), directory.standing(MemberId(2))), (vec![3], PeerStatus::Removed));
+        assert_eq!((talks_to(), directory.status_of(MemberId(2))), (vec![3], PeerStatus::Removed));
         assert!(!line.has_left(other), "that was it");
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use detcd_core::ids::MemberId;
 use detcd_core::raft::progress::ProgressState;
 use detcd_core::raft::role::Role;
-use detcd_core::raft::{Effect, Input, Message};
+use detcd_core::raft::{Input, Message, Received};
 use tokio::sync::oneshot;
 
 use super::Driver;
@@ -25,7 +25,7 @@ const SHIPPED_PATIENCE: Duration = Duration::from_secs(30);
 impl<B: Backend> Driver<B> {
     /// Has a copy made for a member. Answers what the engine is told if that cannot be.
     pub(super) fn ask_for_copy(&self, to: MemberId) -> Option<Input> {
-        let asked = self.durable.lines.carriers.wanted.try_send(to);
+        let asked = self.durable.lines.snapshot_workers.wanted.try_send(to);
         asked.is_err().then_some(Input::SnapshotMade { to, snapshot: None })
     }
 
@@ -69,40 +69,39 @@ impl<B: Backend> Driver<B> {
         message: Message,
         path: PathBuf,
         answer: oneshot::Sender<Result<(), SnapshotRefused>>,
-    ) {
+    ) -> Result<(), Fault> {
         let refused = |text: &str| Err(SnapshotRefused::Refused(text.to_owned()));
         let lines = &self.durable.lines;
         let Message::Snapshot { snapshot, .. } = &message else {
             let _ = answer.send(refused("wrong raft message type"));
-            return drop(lines.carriers.installs.try_send(Job::Drop(path)));
+            let _ = lines.snapshot_workers.installs.try_send(Job::Drop(path));
+            return Ok(());
         };
         if snapshot.mark.index <= self.raft.commit() {
-            let _ = lines.carriers.installs.try_send(Job::Drop(path));
-            self.step(Input::Received { from, message });
-            return drop(answer.send(Ok(())));
+            let _ = lines.snapshot_workers.installs.try_send(Job::Drop(path));
+            self.receive(from, message)?;
+            let _ = answer.send(Ok(()));
+            return Ok(());
         }
         let snapshot = snapshot.clone();
-        let under_way = InstallGuard::new(self.asker.shared_gauges());
+        let under_way = InstallGuard::new(self.handle.shared_gauges());
         let job = Job::Stage(ReceivedSnapshot { from, message, snapshot, path, answer, under_way });
-        if let Err(full) = lines.carriers.installs.try_send(job)
+        if let Err(full) = lines.snapshot_workers.installs.try_send(job)
             && let Job::Stage(ReceivedSnapshot { answer, .. }) = full.into_inner()
         {
             let _ = answer.send(refused("another snapshot is being installed"));
         }
+        Ok(())
     }
 
     /// A store that a leader sent is ready: the engine decides whether it counts.
-    pub(super) fn on_staged(&mut self, staged: StagedStore) {
+    pub(super) fn on_staged(&mut self, staged: StagedStore) -> Result<(), Fault> {
         let ReceivedSnapshot { from, message, snapshot, answer, .. } = staged.received;
-        let before = self.effects.len();
-        self.step(Input::Received { from, message });
-        let is_wanted = self.effects[before..]
-            .iter()
-            .any(|effect| matches!(effect, Effect::Append(write) if write.snapshot.as_ref() == Some(&snapshot)));
-        if !is_wanted {
+        if self.receive(from, message)? != Received::SnapshotAccepted {
             // The next start would remove it, too.
-            let _ = self.durable.lines.carriers.installs.try_send(Job::Forget(snapshot.mark));
+            let _ = self.durable.lines.snapshot_workers.installs.try_send(Job::Forget(snapshot.mark));
         }
         let _ = answer.send(Ok(()));
+        Ok(())
     }
 }

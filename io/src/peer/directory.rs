@@ -62,7 +62,7 @@ impl Directory {
 
     /// What `id` is to this member. Who has left stays removed, whatever else is said of it.
     #[must_use]
-    pub fn standing(&self, id: MemberId) -> PeerStatus {
+    pub fn status_of(&self, id: MemberId) -> PeerStatus {
         let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
         if known.removed.contains(&id) {
             PeerStatus::Removed
@@ -84,13 +84,13 @@ mod tests {
     fn who_left_is_removed_before_anything_else() {
         let directory = Directory::new(9, MemberId(1));
         let shared = directory.clone();
-        assert_eq!(directory.standing(MemberId(1)), PeerStatus::Own);
-        assert_eq!(directory.standing(MemberId(2)), PeerStatus::Unknown);
+        assert_eq!(directory.status_of(MemberId(1)), PeerStatus::Own);
+        assert_eq!(directory.status_of(MemberId(2)), PeerStatus::Unknown);
         shared.set([MemberId(1), MemberId(2), MemberId(3)], [MemberId(3)]);
-        assert_eq!(directory.standing(MemberId(2)), PeerStatus::Member);
-        assert_eq!(directory.standing(MemberId(3)), PeerStatus::Removed);
+        assert_eq!(directory.status_of(MemberId(2)), PeerStatus::Member);
+        assert_eq!(directory.status_of(MemberId(3)), PeerStatus::Removed);
         shared.set([MemberId(2)], [MemberId(1)]);
-        assert_eq!(directory.standing(MemberId(1)), PeerStatus::Removed);
-        assert_eq!(directory.standing(MemberId(3)), PeerStatus::Unknown);
+        assert_eq!(directory.status_of(MemberId(1)), PeerStatus::Removed);
+        assert_eq!(directory.status_of(MemberId(3)), PeerStatus::Unknown);
     }
 }

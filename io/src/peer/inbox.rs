@@ -1,8 +1,6 @@
 //! What has arrived and waits for the driver: bounded in messages and in bytes, so that members which say much wait at their sockets.
 
-use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
 use detcd_core::raft::Message;
 use tokio::sync::mpsc::error::TrySendError;
@@ -82,12 +80,7 @@ impl Inbox {
 impl InboxReceiver {
     /// The next one; `None` when nobody can send any more.
     pub async fn recv(&mut self) -> Option<Incoming> {
-        poll_fn(|context| self.poll_recv(context)).await
-    }
-
-    /// The same as a poll.
-    pub fn poll_recv(&mut self, context: &mut Context<'_>) -> Poll<Option<Incoming>> {
-        self.receiver.poll_recv(context).map(|held| Some(held?.incoming))
+        Some(self.receiver.recv().await?.incoming)
     }
 
     /// The next one that is there already.

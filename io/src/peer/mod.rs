@@ -7,7 +7,7 @@
 //! but what arrives was said by a member: bytes that no member could have sent end here with a typed error, before anything grows by more than what was received.
 //!
 //! Reading order: this file (the line), [`directory`] (who is known), [`mod@inbox`] and [`outbox`] (what waits), [`codec`] (messages to bytes and back, after a look at their
-//! `shape`), [`stream`] and [`msgappv2`] (bytes cut into messages), [`snapshot_receiver`] (a store that arrives).
+//! size), [`stream`] and [`msgappv2`] (bytes cut into messages), [`snapshot_receiver`] (a store that arrives).
 
 pub mod codec;
 pub mod directory;

@@ -20,7 +20,7 @@ use prost::Message as _;
 use tokio::sync::{mpsc, oneshot};
 
 use super::snapshot_head::{Head, SnapshotHead, SnapshotRejection, accept};
-use super::snapshot_receiver::{SnapshotReceiverHandle, spool};
+use super::snapshot_receiver::{SnapshotReceiverHandle, receiver};
 use super::{Directory, codec};
 use crate::bbolt;
 use crate::boot::inspect::MemberPaths;
@@ -197,26 +197,26 @@ impl World {
         ready(self.disk.list(directory)).expect("a disk in memory")
     }
 
-    /// The way that a body goes: the spool, then the installer, each as a task of its own.
+    /// The way that a body goes: the receiver, then the installer, each as a task of its own.
     fn receive(&self, announced: SnapshotHead, database: &Bytes, plan: Plan) -> Result<(), String> {
-        let (spool, spooler) = spool(self.disk.clone(), &self.places.snap());
+        let (receiver, receiver_handle) = receiver(self.disk.clone(), &self.places.snap());
         let (jobs, todo) = mpsc::channel(1);
         let (done, staged) = mpsc::channel(1);
         let installer =
             Installer::new(self.shelf.clone(), self.disk.clone(), self.places.clone(), rules(), (todo, done));
-        let work = self.take_in(announced, (database, plan), spooler, (jobs, staged));
-        alongside(work, vec![Box::pin(spool.run()), Box::pin(installer.run())])
+        let work = self.take_in(announced, (database, plan), receiver_handle, (jobs, staged));
+        alongside(work, vec![Box::pin(receiver.run()), Box::pin(installer.run())])
     }
 
     async fn take_in(
         &self,
         announced: SnapshotHead,
         (database, plan): (&Bytes, Plan),
-        spooler: SnapshotReceiverHandle,
+        receiver_handle: SnapshotReceiverHandle,
         (jobs, mut staged): (mpsc::Sender<Job>, mpsc::Receiver<SnapshotEvent>),
     ) -> Result<(), String> {
         let SnapshotHead { from, message, snapshot } = announced;
-        let mut incoming = spooler.begin(snapshot.mark.index).expect("nobody else is served");
+        let mut incoming = receiver_handle.begin(snapshot.mark.index).expect("nobody else is served");
         for chunk in database.chunks(plan.step) {
             incoming.write(Bytes::copy_from_slice(chunk)).await.map_err(|error| error.to_string())?;
         }

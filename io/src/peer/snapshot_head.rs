@@ -114,7 +114,7 @@ pub fn accept(directory: &Directory, wire: raftpb::Message) -> Result<SnapshotHe
     let received = codec::meaning(wire).map_err(|error| SnapshotRejection::Head(format!("proto: {error}")))?;
     let Received::Message(Envelope { from, to, message }) = received else { return Err(SnapshotRejection::Kind) };
     let Message::Snapshot { snapshot, .. } = &message else { return Err(SnapshotRejection::Kind) };
-    if directory.standing(from) == PeerStatus::Removed {
+    if directory.status_of(from) == PeerStatus::Removed {
         return Err(SnapshotRejection::Member(SnapshotRefused::Removed));
     }
     if to != directory.member() {

@@ -16,7 +16,7 @@ use crate::fault::Fault;
 /// What is written between two syncs.
 const SYNC_BYTES: u64 = 8 << 20;
 
-/// The way to the spool. Clones share it.
+/// The way to the receiver. Clones share it.
 #[derive(Clone, Debug)]
 pub struct SnapshotReceiverHandle {
     jobs: mpsc::Sender<Job>,
@@ -68,11 +68,11 @@ enum Part {
     End,
 }
 
-/// Makes a spool that writes to `directory`, and the way to it.
-pub fn spool<D: Disk>(disk: D, directory: &Path) -> (SnapshotReceiver<D>, SnapshotReceiverHandle) {
+/// Makes a receiver that writes to `directory`, and the way to it.
+pub fn receiver<D: Disk>(disk: D, directory: &Path) -> (SnapshotReceiver<D>, SnapshotReceiverHandle) {
     let (sender, jobs) = mpsc::channel(1);
-    let spool = SnapshotReceiver { disk, directory: directory.to_owned(), jobs, count: 0 };
-    (spool, SnapshotReceiverHandle { jobs: sender, turn: Arc::new(Semaphore::new(1)) })
+    let receiver = SnapshotReceiver { disk, directory: directory.to_owned(), jobs, count: 0 };
+    (receiver, SnapshotReceiverHandle { jobs: sender, turn: Arc::new(Semaphore::new(1)) })
 }
 
 impl SnapshotReceiverHandle {
@@ -166,11 +166,11 @@ mod tests {
     use crate::disk::MemoryDisk;
     use crate::wal::fuzz::ready;
 
-    fn spooling(disk: &MemoryDisk) -> SnapshotReceiverHandle {
+    fn start_receiver(disk: &MemoryDisk) -> SnapshotReceiverHandle {
         ready(disk.create_dir_all(Path::new("snap"))).unwrap();
-        let (spool, spooler) = spool(disk.clone(), Path::new("snap"));
-        tokio::spawn(spool.run());
-        spooler
+        let (receiver, receiver_handle) = receiver(disk.clone(), Path::new("snap"));
+        tokio::spawn(receiver.run());
+        receiver_handle
     }
 
     fn files(disk: &MemoryDisk) -> usize {
@@ -180,9 +180,9 @@ mod tests {
     #[tokio::test]
     async fn a_file_is_whole_and_synced_when_it_is_named() {
         let disk = MemoryDisk::new();
-        let spooler = spooling(&disk);
-        let mut incoming = spooler.begin(Index(0x1f)).unwrap();
-        assert!(spooler.begin(Index(2)).is_none(), "one at a time");
+        let receiver_handle = start_receiver(&disk);
+        let mut incoming = receiver_handle.begin(Index(0x1f)).unwrap();
+        assert!(receiver_handle.begin(Index(2)).is_none(), "one at a time");
         for _ in 0..20 {
             incoming.write(Bytes::from(vec![7; 1 << 20])).await.unwrap();
         }
@@ -190,23 +190,23 @@ mod tests {
         assert_eq!(path, Path::new("snap/tmp.000000000000001f.1.snap.db"));
         assert_eq!(disk.bytes(&path), Some(vec![7; 20 << 20]));
         assert_eq!(disk.syncs(), 3, "after 8 and 16 MiB, and at its end");
-        assert!(spooler.begin(Index(2)).is_none(), "until it is taken over");
+        assert!(receiver_handle.begin(Index(2)).is_none(), "until it is taken over");
         drop(turn);
-        assert!(spooler.begin(Index(2)).is_some());
+        assert!(receiver_handle.begin(Index(2)).is_some());
     }
 
     #[tokio::test]
     async fn what_is_cut_off_or_refused_is_gone() {
         let disk = MemoryDisk::new();
-        let spooler = spooling(&disk);
-        let mut cut = spooler.begin(Index(1)).unwrap();
+        let receiver_handle = start_receiver(&disk);
+        let mut cut = receiver_handle.begin(Index(1)).unwrap();
         cut.write(Bytes::from_static(b"half")).await.unwrap();
         drop(cut);
         disk.fail_syncs(1);
         let refused = loop {
             // The turn is free at once, the writer a moment later.
             tokio::task::yield_now().await;
-            if let Some(incoming) = spooler.begin(Index(1)) {
+            if let Some(incoming) = receiver_handle.begin(Index(1)) {
                 break incoming;
             }
         };
@@ -218,8 +218,8 @@ mod tests {
     #[tokio::test]
     async fn who_writes_learns_of_the_fault() {
         let disk = MemoryDisk::new();
-        let spooler = spooling(&disk);
-        let mut incoming = spooler.begin(Index(1)).unwrap();
+        let receiver_handle = start_receiver(&disk);
+        let mut incoming = receiver_handle.begin(Index(1)).unwrap();
         disk.fail_syncs(1);
         let failed = loop {
             if let Err(failed) = incoming.write(Bytes::from(vec![0; 9 << 20])).await {

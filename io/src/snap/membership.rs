@@ -9,6 +9,8 @@ use serde::Serialize;
 
 use detcd_core::membership::Membership;
 
+use crate::codec::json::go_json;
+
 const NEVER: &str = "0001-01-01T00:00:00Z";
 const HISTORY_CAPACITY: usize = 1000;
 const STORE_VERSION: u64 = 2;
@@ -253,30 +255,6 @@ struct Rest {
     compare_and_delete_fail: u64,
     expire_count: u64,
     watchers: u64,
-}
-
-/// JSON as Go writes it: the five characters that could end a script or a line are escaped. They occur only inside strings.
-fn go_json(value: &impl Serialize) -> String {
-    let plain = serde_json::to_string(value).expect("strings, numbers and maps of them are always JSON");
-    let mut escaped = String::with_capacity(plain.len());
-    let mut rest = plain.as_str();
-    // The two line ends of three bytes begin with this one.
-    while let Some(at) = rest.bytes().position(|byte| matches!(byte, b'<' | b'>' | b'&' | 0xe2)) {
-        let (before, found) = rest.split_at(at);
-        escaped.push_str(before);
-        let letter = found.chars().next().expect("something was found");
-        match letter {
-            '<' => escaped.push_str("\\u003c"),
-            '>' => escaped.push_str("\\u003e"),
-            '&' => escaped.push_str("\\u0026"),
-            '\u{2028}' => escaped.push_str("\\u2028"),
-            '\u{2029}' => escaped.push_str("\\u2029"),
-            _ => escaped.push(letter),
-        }
-        rest = &found[letter.len_utf8()..];
-    }
-    escaped.push_str(rest);
-    escaped
 }
 
 fn is_false(flag: &bool) -> bool {

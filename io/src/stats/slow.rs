@@ -9,8 +9,8 @@ use detcd_core::apply::{Outcome, Write};
 use super::add;
 use super::ops::{self, Op};
 
-/// Bytes of a key that are told.
-const KEY_BYTES_MAX: usize = 128;
+/// Bytes of a client's text that are told.
+const EXCERPT_BYTES: usize = 128;
 
 /// Requests that took longer than expected.
 #[derive(Debug)]
@@ -54,7 +54,7 @@ pub(super) fn applied(op: Op, outcome: &Outcome) -> String {
     let name = ops::NAMES[op as usize];
     let mut keys = outcome.writes.iter().filter_map(key);
     match keys.next() {
-        Some(first) => format!("{name} of {} keys, the first is \"{}\"", 1 + keys.count(), short(&first)),
+        Some(first) => format!("{name} of {} keys, the first is \"{}\"", 1 + keys.count(), excerpt(&first)),
         None => name.to_owned(),
     }
 }
@@ -62,10 +62,12 @@ pub(super) fn applied(op: Op, outcome: &Outcome) -> String {
 /// A range, by its ends.
 #[must_use]
 pub fn range(key: &Bytes, range_end: &Bytes) -> String {
-    format!("read-only range from \"{}\" to \"{}\"", short(key), short(range_end))
+    format!("read-only range from \"{}\" to \"{}\"", excerpt(key), excerpt(range_end))
 }
 
-fn short(key: &Bytes) -> String {
-    let end = if key.len() > KEY_BYTES_MAX { "…" } else { "" };
-    format!("{}{end}", key[..key.len().min(KEY_BYTES_MAX)].escape_ascii())
+/// What a client wrote, cut short and escaped, for the log.
+#[must_use]
+pub fn excerpt(text: &[u8]) -> String {
+    let end = if text.len() > EXCERPT_BYTES { "…" } else { "" };
+    format!("{}{end}", text[..text.len().min(EXCERPT_BYTES)].escape_ascii())
 }

@@ -13,11 +13,11 @@ use super::backend::{Backend, Slice, Visit};
 use super::buckets::{self, Bucket};
 use crate::fault::Fault;
 
-/// The row that a change leaves; without a value it is gone.
+/// The row that a change leaves, if it is stored; without a value it is gone.
 #[must_use]
-pub fn row(write: &AuthWrite) -> (Bucket, Bytes, Option<Bytes>) {
+pub fn row(write: &AuthWrite) -> Option<(Bucket, Bytes, Option<Bytes>)> {
     let key = |name: &str| Bytes::copy_from_slice(name.as_bytes());
-    match write {
+    Some(match write {
         AuthWrite::Enabled(is_enabled) => {
             let value = if *is_enabled { &[1] } else { &[0] };
             (Bucket::Auth, Bytes::from_static(buckets::AUTH_ENABLED), Some(Bytes::from_static(value)))
@@ -30,7 +30,8 @@ pub fn row(write: &AuthWrite) -> (Bucket, Bytes, Option<Bytes>) {
         AuthWrite::UserRemoved(name) => (Bucket::AuthUsers, key(name), None),
         AuthWrite::Role(role) => (Bucket::AuthRoles, key(&role.name), Some(encode_role(role))),
         AuthWrite::RoleRemoved(name) => (Bucket::AuthRoles, key(name), None),
-    }
+        AuthWrite::TokenGiven { .. } | AuthWrite::TokensVoid(_) => return None,
+    })
 }
 
 /// What a row says; the other way round.
@@ -73,13 +74,6 @@ pub(super) fn load<B: Backend>(backend: &B) -> Result<AuthStore, Fault> {
         })?;
     }
     broken.map_or(Ok(store), |cause| Err(Fault::Store { action: "load", cause }))
-}
-
-/// Tells the operator what this member is while authentication is on.
-pub(super) fn warn() {
-    tracing::warn!(
-        "authentication is enabled, which this member cannot check yet: it votes and keeps all data, and refuses its clients; send them to members that run etcd"
-    );
 }
 
 fn encode_user(user: &User) -> Bytes {
@@ -142,7 +136,7 @@ mod tests {
                 b"\x0a\x01r\x12\x05\x08\x01\x12\x01a",
             ),
         ] {
-            let (bucket, key, value) = row(&write);
+            let (bucket, key, value) = row(&write).expect("it is stored");
             assert_eq!(value.as_deref(), Some(bytes), "{write:?}");
             assert_eq!(parse(bucket, &key, bytes), Ok(write));
         }

@@ -12,6 +12,8 @@ use detcd_proto::etcdserverpb as pb;
 use prost::Message as _;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
 
+use crate::codec::wire;
+
 /// One of etcd's top-level buckets.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum Bucket {
@@ -222,7 +224,7 @@ impl<'a> RowHead<'a> {
         let (mut head, mut rest) = (Self::default(), bytes);
         while let Some((tag, behind)) = rest.split_first() {
             rest = behind;
-            let number = short_varint(&mut rest)?;
+            let number = wire::number(&mut rest)?;
             let target = match *tag {
                 BYTES_1 | BYTES_5 => {
                     let (field, behind) = rest.split_at_checked(usize::try_from(number).ok()?)?;
@@ -251,20 +253,6 @@ const INT_3: u8 = 3 << 3;
 const INT_4: u8 = 4 << 3;
 const BYTES_5: u8 = 5 << 3 | 2;
 const INT_6: u8 = 6 << 3;
-
-/// A number of at most nine bytes, that is, a positive one.
-fn short_varint(bytes: &mut &[u8]) -> Option<u64> {
-    let mut number = 0;
-    for place in 0..9 {
-        let (byte, rest) = bytes.split_first()?;
-        *bytes = rest;
-        number |= u64::from(byte & 0x7f) << (7 * place);
-        if byte & 0x80 == 0 {
-            return Some(number);
-        }
-    }
-    None
-}
 
 fn bytes_field(tag: u32, bytes: &[u8], out: &mut Vec<u8>) {
     if !bytes.is_empty() {
@@ -361,7 +349,7 @@ mod tests {
                         RowHead { key: &whole.key, created: whole.created, version: whole.version, lease: whole.lease.0 };
                     prop_assert_eq!(head, expected);
                 }
-                None => prop_assert!(!is_usual || [kv.created, kv.modified, kv.version, kv.lease.0].iter().any(|n| *n < 0)),
+                None => prop_assert!(!is_usual),
             }
         }
     }

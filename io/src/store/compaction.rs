@@ -133,6 +133,12 @@ impl<B: Backend> Store<B> {
         self.read().compactions.hashes.iter().find(|hash| hash.revision == revision).copied()
     }
 
+    /// All hashes that are remembered, the oldest first.
+    #[must_use]
+    pub fn compaction_hashes(&self) -> Vec<KeysHash> {
+        self.read().compactions.hashes.iter().copied().collect()
+    }
+
     /// Waits until every compaction that was applied has been carried out.
     pub async fn compactions_done(&self) {
         let ended = {

@@ -20,9 +20,6 @@ pub struct Export {
     /// The table under way, and the last key that was written of it, if some were.
     table: usize,
     last: Option<Bytes>,
-    /// The bug that it has.
-    #[cfg(mutants)]
-    pub mutant: Option<crate::mutants::Mutant>,
 }
 
 impl Export {
@@ -37,7 +34,7 @@ impl Export {
             if place.is_none() {
                 self.writer.bucket(bucket.name().as_bytes());
             }
-            if bucket == Bucket::Lease && mutated!(self, LeasesNotExported) {
+            if bucket == Bucket::Lease && mutated!(LeasesNotExported) {
                 self.table += 1;
                 continue;
             }

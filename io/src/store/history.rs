@@ -16,11 +16,12 @@ use super::batch::{self, Row};
 use super::buckets::{self, Bucket, RevisionKey, RowKind};
 use super::{Store, put_row};
 use crate::fault::Fault;
+use crate::limits;
 
 /// How much is read at once.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct ChunkSize {
-    /// Rows after which a chunk ends with its revision; also the most that one step reads.
+    /// Rows after which a chunk ends with its revision; also the most that one step reads, beside [`limits::WATCH_STEP_BYTES`].
     pub rows: usize,
     /// Bytes after which it does.
     pub bytes: usize,
@@ -109,7 +110,8 @@ impl<B: Backend> HistoryRead<B> {
             start: Bound::Included(start.as_slice()),
             end: Bound::Excluded(end.as_slice()),
         };
-        let (mut visited, mut broken, mut is_full) = (0, None, false);
+        let (mut visited, mut broken, mut is_full, mut is_cut) = (0, None, false, false);
+        let step_end = self.bytes.saturating_add(limits::WATCH_STEP_BYTES);
         let backend = self.store.shared.backend.clone();
         backend.scan(slice, &mut |key, value| {
             match read_row(key, value) {
@@ -117,7 +119,8 @@ impl<B: Backend> HistoryRead<B> {
                 Err(cause) => broken = Some(format!("row {}: {cause}", key.escape_ascii())),
             }
             visited += 1;
-            if is_full || broken.is_some() || visited == self.size.rows { Visit::Enough } else { Visit::More }
+            is_cut = visited == self.size.rows || step_end <= self.bytes;
+            if is_full || broken.is_some() || is_cut { Visit::Enough } else { Visit::More }
         })?;
         if let Some(cause) = broken {
             return Err(Fault::Store { action: "read the history", cause });
@@ -126,7 +129,7 @@ impl<B: Backend> HistoryRead<B> {
             return Ok(self.done());
         }
         Ok(match overlay {
-            _ if visited == self.size.rows => Step::More,
+            _ if is_cut => Step::More,
             // The rest was in the overlay a moment ago; by the next step it may be in the backend.
             Some(overlay) => {
                 self.at = overlay;
@@ -189,13 +192,7 @@ impl<B: Backend> Store<B> {
                 }
             };
             #[cfg(mutants)]
-            let place = match self.shared.mutant.get() {
-                Some(crate::mutants::Mutant::PrevOneTooOld) => {
-                    let older = |place: Revision| Revision::end_of(place.main - 1);
-                    place.and_then(|place| Some(state.index.get(&change.kv.key, older(place))?.modified))
-                }
-                _ => place,
-            };
+            let place = state.one_too_old(&change.kv.key, place);
             let Some(place) = place else { return Ok(None) };
             if let Some(row) = state.overlay.row(place) {
                 return Ok(Some(put_row(row)));
@@ -210,5 +207,14 @@ impl<B: Backend> Store<B> {
             None if revision < self.compacted() => Ok(None),
             None => Err(damaged("the index knows it, the store does not".to_owned())),
         }
+    }
+}
+
+#[cfg(mutants)]
+impl super::State {
+    /// Where a key was before the place that is asked for, if that is the bug.
+    fn one_too_old(&self, key: &[u8], place: Option<Revision>) -> Option<Revision> {
+        let older = place.filter(|_| crate::mutants::mutated!(PrevOneTooOld));
+        older.map_or(place, |place| Some(self.index.get(key, Revision::end_of(place.main - 1))?.modified))
     }
 }

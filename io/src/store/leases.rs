@@ -1,8 +1,8 @@
-//! Leases in the store: the replicated table beside the index, and the leader's keeper behind a lock of its own.
+//! Leases in the store: the replicated table beside the index, and the leader's lessor behind a lock of its own.
 //!
-//! Apply tells the keeper of every lease while it holds the store's lock, so the two never disagree; whoever renews takes the keeper's
+//! Apply tells the lessor of every lease while it holds the store's lock, so the two never disagree; whoever renews takes the lessor's
 //! lock alone, for one look into a map, and so needs no queue, no wake and no turn of the driver. Invariant: the store's lock is
-//! taken before the keeper's, never after it.
+//! taken before the lessor's, never after it.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
@@ -19,21 +19,22 @@ use tokio::sync::Notify;
 use super::Store;
 use super::backend::Backend;
 use crate::clock::Instant;
+use crate::mutants::mutated;
 
 /// How a member treats leases.
 #[derive(Clone, Copy, Debug)]
 pub struct LeaseSettings {
     /// The least time to live, in seconds.
     pub ttl_min: i64,
-    /// How often the keeper looks at its leases.
+    /// How often the lessor looks at its leases.
     pub tick: Duration,
-    /// The keeper's durations.
+    /// The lessor's durations.
     pub pace: LessorConfig,
 }
 
 /// How often the time left of a long lease is remembered (etcd's interval), in milliseconds.
 const CHECKPOINT_INTERVAL: u64 = 300_000;
-/// The keeper looks at its leases at least so often (etcd's interval), in milliseconds.
+/// The lessor looks at its leases at least so often (etcd's interval), in milliseconds.
 const TICK_MAX: u64 = 500;
 /// Leases revoked in a second at most (etcd's rate).
 const REVOKES_PER_SECOND: u64 = 1000;
@@ -62,8 +63,6 @@ impl LeaseSettings {
             retry: RETRY,
             revokes_max: usize::try_from(revokes_max).unwrap_or(usize::MAX),
             checkpoints_max: CHECKPOINTS_MAX,
-            #[cfg(mutants)]
-            mutant: None,
         };
         Self { ttl_min: i64::try_from(ttl_min).unwrap_or(i64::MAX), tick: Duration::from_millis(tick), pace }
     }
@@ -100,57 +99,51 @@ impl LeaseCounts {
     }
 }
 
-/// The member's keeper and what it needs.
+/// The member's lessor and what it needs.
 #[derive(Debug)]
 pub(super) struct LessorState {
     pub(super) rules: LeaseSettings,
-    keeper: Mutex<Lessor>,
+    lessor: Mutex<Lessor>,
     counts: LeaseCounts,
     /// Told of every grant.
     granted: Notify,
-    /// The keeper's clock counts from here.
+    /// The lessor's clock counts from here.
     epoch: Instant,
 }
 
 impl LessorState {
     pub(super) fn new(rules: LeaseSettings) -> Self {
-        let keeper = Mutex::new(Lessor::new(rules.pace));
-        Self { rules, keeper, counts: LeaseCounts::default(), granted: Notify::new(), epoch: Instant::now() }
+        let lessor = Mutex::new(Lessor::new(rules.pace));
+        Self { rules, lessor, counts: LeaseCounts::default(), granted: Notify::new(), epoch: Instant::now() }
     }
 
     fn now(&self) -> u64 {
         u64::try_from(self.epoch.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    fn keeper(&self) -> MutexGuard<'_, Lessor> {
-        self.keeper.lock().expect("a panic ends the process")
+    fn lessor(&self) -> MutexGuard<'_, Lessor> {
+        self.lessor.lock().expect("a panic ends the process")
     }
 
-    /// Apply wrote something: `table`, whose lock is held, and the keeper follow.
+    /// Apply wrote something: `table`, whose lock is held, and the lessor follow.
     pub(super) fn on_write(&self, table: &mut LeaseTable, write: &Write) {
         match write {
             Write::Lease(row) => {
                 if table.get(row.id).is_none() {
                     self.counts.on_granted(row.ttl);
                 }
-                let mut keeper = self.keeper();
-                keeper.on_lease(*row, self.now());
+                let mut lessor = self.lessor();
+                lessor.on_lease(*row, self.now());
                 self.granted.notify_one();
             }
             Write::LeaseRemoved(id) => {
                 self.counts.revoked.fetch_add(1, Ordering::Relaxed);
-                self.keeper().on_removed(*id);
+                self.lessor().on_removed(*id);
             }
-            #[cfg(mutants)]
-            Write::Row { kv, .. } if self.mutates(kv.lease) => return,
+            Write::Row { kv, .. } if mutated!(AttachmentKept) && kv.lease == LeaseId(0) => return,
             _ => {}
         }
         table.on_write(write);
-    }
-
-    #[cfg(mutants)]
-    fn mutates(&self, lease: LeaseId) -> bool {
-        self.rules.pace.mutant == Some(detcd_core::lease::Mutant::AttachmentKept) && lease == LeaseId(0)
     }
 }
 
@@ -182,7 +175,7 @@ impl<B: Backend> Store<B> {
     /// All leases: the one that ends first in front where this member leads, by their ids elsewhere.
     #[must_use]
     pub fn leases(&self) -> Vec<LeaseId> {
-        let by_deadline = self.shared.keeping.keeper().by_deadline();
+        let by_deadline = self.shared.keeping.lessor().by_deadline();
         by_deadline.unwrap_or_else(|| self.read().leases.rows().map(|row| row.id).collect())
     }
 
@@ -190,30 +183,30 @@ impl<B: Backend> Store<B> {
     #[must_use]
     pub fn lease_left(&self, id: LeaseId) -> Option<u64> {
         let keeping = &self.shared.keeping;
-        let keeper = keeping.keeper();
-        keeper.remaining(id, keeping.now())
+        let lessor = keeping.lessor();
+        lessor.remaining(id, keeping.now())
     }
 
     /// Whether this member keeps the leases, as their leader.
     #[must_use]
     pub fn keeps_leases(&self) -> bool {
-        self.shared.keeping.keeper().leading().is_some()
+        self.shared.keeping.lessor().leading().is_some()
     }
 
     /// Renews a lease, if it may be: see [`Renewal`].
     #[must_use]
     pub fn renew_lease(&self, id: LeaseId) -> Renewal {
         let keeping = &self.shared.keeping;
-        let mut keeper = keeping.keeper();
-        let renewal = keeper.renew(id, keeping.now());
-        drop(keeper);
+        let mut lessor = keeping.lessor();
+        let renewal = lessor.renew(id, keeping.now());
+        drop(lessor);
         if matches!(renewal, Renewal::Renewed { .. }) {
             keeping.counts.renewed.fetch_add(1, Ordering::Relaxed);
         }
         renewal
     }
 
-    /// The keeper's time: when a proof of leadership is asked for, it counts from here.
+    /// The lessor's time: when a proof of leadership is asked for, it counts from here.
     #[must_use]
     pub fn lease_time(&self) -> u64 {
         self.shared.keeping.now()
@@ -223,9 +216,9 @@ impl<B: Backend> Store<B> {
     pub fn on_leadership_proved(&self, term: Term, asked: u64) {
         let state = self.read();
         let keeping = &self.shared.keeping;
-        let mut keeper = keeping.keeper();
-        if keeper.on_proof(term, asked) {
-            keeper.promote(term, asked, keeping.now(), state.leases.rows());
+        let mut lessor = keeping.lessor();
+        if lessor.on_proof(term, asked) {
+            lessor.promote(term, asked, keeping.now(), state.leases.rows());
         }
     }
 
@@ -234,11 +227,11 @@ impl<B: Backend> Store<B> {
         self.shared.keeping.granted.notified().await;
     }
 
-    /// Does something with the keeper and its time, under its lock. Nothing of the store may be touched meanwhile.
-    pub(crate) fn with_keeper<T>(&self, act: impl FnOnce(&mut Lessor, u64) -> T) -> T {
+    /// Does something with the lessor and its time, under its lock. Nothing of the store may be touched meanwhile.
+    pub(crate) fn with_lessor<T>(&self, act: impl FnOnce(&mut Lessor, u64) -> T) -> T {
         let keeping = &self.shared.keeping;
-        let mut keeper = keeping.keeper();
-        act(&mut keeper, keeping.now())
+        let mut lessor = keeping.lessor();
+        act(&mut lessor, keeping.now())
     }
 }
 

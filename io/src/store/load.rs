@@ -64,9 +64,6 @@ impl<B: Backend> Store<B> {
             compactions: Compactions::restored(scheduled, finished),
             storage_version: version_row(&backend, Bucket::Meta, buckets::STORAGE_VERSION)?,
         };
-        if state.auth.is_enabled() {
-            auth::warn();
-        }
         let took = began.elapsed();
         tracing::info!(keys = state.index.live(), revision = state.current, ?took, "loaded the store");
         let size = backend.size().await?;
@@ -76,12 +73,11 @@ impl<B: Backend> Store<B> {
                 state: RwLock::new(state),
                 compacted: Notify::new(),
                 keeping: LessorState::new(rules),
+                tokens: super::tokens::Tokens::default(),
                 allocated: AtomicU64::new(0),
                 in_use: AtomicU64::new(0),
                 stats: StoreStats::default(),
                 news: Notify::new(),
-                #[cfg(mutants)]
-                mutant: std::sync::OnceLock::new(),
             }),
         };
         store.tell_size(size);
@@ -91,21 +87,19 @@ impl<B: Backend> Store<B> {
 
 #[cfg(mutants)]
 impl<B: Backend> Store<B> {
-    /// Gives a store that was just loaded a known bug.
-    pub(crate) fn infect(&self, mutant: Option<crate::mutants::Mutant>) -> Result<(), Fault> {
-        use crate::mutants::Mutant;
+    /// Carries the bugs of a start out on a store that was just loaded.
+    pub(crate) fn spoil(&self) -> Result<(), Fault> {
+        use crate::mutants::mutated;
         let finished = revision_row(&self.shared.backend, buckets::FINISHED_COMPACTION)?.unwrap_or(-1);
         let mut state = self.write();
-        match mutant {
-            Some(Mutant::CompactionForgotten) => state.compactions = Compactions::restored(finished, finished),
-            Some(Mutant::HashAtRestart) => state.compactions.hash_what_is_left(finished),
-            Some(Mutant::Index(mutant)) => state.index.mutant = Some(mutant),
-            Some(Mutant::TombstoneNotIndexed) => state.index.forget_first_tombstones(),
-            _ => {}
+        if mutated!(CompactionForgotten) {
+            state.compactions = Compactions::restored(finished, finished);
         }
-        drop(state);
-        if let Some(mutant) = mutant {
-            let _ = self.shared.mutant.set(mutant);
+        if mutated!(HashAtRestart) {
+            state.compactions.hash_what_is_left(finished);
+        }
+        if mutated!(TombstoneNotIndexed) {
+            state.index.forget_first_tombstones();
         }
         Ok(())
     }

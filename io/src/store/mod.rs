@@ -4,7 +4,7 @@
 //! lock that is held for one command or one bounded chunk, never across an await and never while the backend is read.
 //!
 //! Reading order: [`buckets`] (etcd's tables), [`batch`], [`overlay`], [`backend`] (the trait), [`lmdb`], [`memory`], [`leases`],
-//! [`auth`], [`load`] (start-up), [`hash`], [`compaction`], [`online_copy`] (defragmentation), [`export`] (as etcd's file), [`recent_revisions`] and [`history`] (what watchers read).
+//! [`auth`], [`tokens`], [`load`] (start-up), [`hash`], [`compaction`], [`online_copy`] (defragmentation), [`export`] (as etcd's file), [`recent_revisions`] and [`history`] (what watchers read).
 
 pub mod auth;
 pub mod backend;
@@ -24,14 +24,16 @@ pub mod online_copy;
 pub mod overlay;
 pub mod recent_revisions;
 pub mod snapshot_metadata;
+pub mod tokens;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::time::Duration;
 
 use bytes::Bytes;
 use detcd_core::alarm::Alarms;
 use detcd_core::apply::{Event, Write};
-use detcd_core::auth::{AuthStore, AuthWrite};
+use detcd_core::auth::AuthStore;
 use detcd_core::ids::{Index, LeaseId, Revision, Term};
 use detcd_core::lease::{LeaseRow, LeaseTable};
 use detcd_core::membership::{Membership, Version};
@@ -45,6 +47,7 @@ use self::compaction::{Compactions, Pin};
 use self::leases::LessorState;
 use self::overlay::Overlay;
 use self::recent_revisions::RecentRevisions;
+use self::tokens::Tokens;
 use crate::codec::{downgrade, member};
 use crate::fault::Fault;
 use crate::stats::StoreStats;
@@ -78,14 +81,12 @@ struct Shared<B> {
     /// Told when a compaction is applied.
     compacted: Notify,
     keeping: LessorState,
+    tokens: Tokens,
     allocated: AtomicU64,
     in_use: AtomicU64,
     stats: StoreStats,
     /// Rings when there is news for those who watch.
     news: Notify,
-    /// The known bug that it carries, in builds that prove the checkers can fail.
-    #[cfg(mutants)]
-    mutant: std::sync::OnceLock<crate::mutants::Mutant>,
 }
 
 /// What the lock guards.
@@ -150,6 +151,17 @@ impl<B: Backend> Store<B> {
         self.read().auth.is_enabled()
     }
 
+    /// Whose simple token this is, if anybody's. It lives on from now.
+    #[must_use]
+    pub fn user_of_token(&self, token: &str) -> Option<String> {
+        self.shared.tokens.user(token)
+    }
+
+    /// Sets how long a simple token lives that nobody uses.
+    pub fn set_token_ttl(&self, ttl: Duration) {
+        self.shared.tokens.set_ttl(ttl);
+    }
+
     /// The version of the layout, once decided.
     #[must_use]
     pub fn storage_version(&self) -> Option<Version> {
@@ -206,6 +218,9 @@ impl<B: Backend> Store<B> {
                 self.shared.compacted.notify_one();
             }
             self.shared.keeping.on_write(&mut state.leases, &write);
+            if let Write::Auth(write) = &write {
+                self.shared.tokens.on_write(write, index);
+            }
             state.absorb_one(write);
         }
     }
@@ -317,11 +332,9 @@ impl State {
                 batch.tables.insert((Bucket::Lease, leases::lease_key(id)), None);
             }
             Write::Auth(ref change) => {
-                let (bucket, key, value) = auth::row(change);
-                batch.tables.insert((bucket, key), value);
-                Arc::make_mut(&mut self.auth).on_write(&write);
-                if *change == AuthWrite::Enabled(true) {
-                    auth::warn();
+                if let Some((bucket, key, value)) = auth::row(change) {
+                    batch.tables.insert((bucket, key), value);
+                    Arc::make_mut(&mut self.auth).on_write(&write);
                 }
             }
         }

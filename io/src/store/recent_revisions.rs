@@ -13,6 +13,7 @@ use detcd_core::watch::{Change, PreviousValue, RevisionEvents};
 
 use super::Store;
 use super::backend::Backend;
+use crate::mutants::mutated;
 
 /// The newest revisions.
 #[derive(Debug, Default)]
@@ -92,11 +93,7 @@ impl<B: Backend> Store<B> {
     /// Somebody watches from now on: up to `bytes_max` of what happens is kept. Returns the revision after which it begins.
     #[must_use]
     pub fn keep_news(&self, bytes_max: usize) -> i64 {
-        #[cfg(mutants)]
-        let bytes_max = match self.shared.mutant.get() {
-            Some(crate::mutants::Mutant::RecentTooLarge) => 2 * bytes_max,
-            _ => bytes_max,
-        };
+        let bytes_max = if mutated!(RecentTooLarge) { 2 * bytes_max } else { bytes_max };
         let mut state = self.write();
         state.recent = RecentRevisions { bytes_max: Some(bytes_max), ..RecentRevisions::default() };
         state.current

@@ -15,7 +15,7 @@ use crate::fault::Fault;
 ///
 /// # Errors
 /// The store cannot be read, or is damaged.
-pub fn standing(store: &impl Frozen) -> Result<Snapshot, Fault> {
+pub fn read_metadata(store: &impl Frozen) -> Result<Snapshot, Fault> {
     let damaged = |cause: String| Fault::Store { action: "read", cause };
     let (mut mark, mut configuration, mut broken) = (LogPosition::ZERO, Configuration::default(), None);
     let whole = |bucket| Slice { bucket, start: Bound::Unbounded, end: Bound::Unbounded };

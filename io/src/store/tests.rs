@@ -18,7 +18,7 @@ use super::*;
 use crate::wal::fuzz::ready;
 
 fn rules() -> LeaseSettings {
-    LeaseSettings::new(std::time::Duration::from_millis(100), 10)
+    LeaseSettings::new(Duration::from_millis(100), 10)
 }
 
 #[derive(Clone, Debug)]

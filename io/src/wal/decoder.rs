@@ -66,23 +66,13 @@ pub(crate) struct Decoder<F> {
     offset: u64,
     /// Start of the record that was returned last.
     record_offset: u64,
-    /// The known bug that it carries, in builds that prove the checkers can fail.
-    #[cfg(mutants)]
-    pub(crate) mutant: Option<crate::mutants::Mutant>,
 }
 
 impl<F: File> Decoder<F> {
     /// Reads these files, of which there is at least one, in this order.
     pub(crate) fn new(sources: VecDeque<Source<F>>) -> Self {
         assert!(!sources.is_empty());
-        Self {
-            sources,
-            crc: 0,
-            offset: 0,
-            record_offset: 0,
-            #[cfg(mutants)]
-            mutant: None,
-        }
+        Self { sources, crc: 0, offset: 0, record_offset: 0 }
     }
 
     /// End of the last good frame of the file being read; at the end of everything, of the last file.
@@ -143,7 +133,7 @@ impl<F: File> Decoder<F> {
         let Some(head) = FrameHead::parse(bytes) else {
             return Ok(None);
         };
-        if !head.is_written_as(bytes) && !mutated!(self, HeadsUnchecked) {
+        if !head.is_written_as(bytes) && !mutated!(HeadsUnchecked) {
             let cause = format!("a record of {} bytes has padding of {}", head.record_bytes, head.pad_bytes);
             return Err(self.damaged(DecodeErrorKind::Malformed(cause)).into());
         }
@@ -176,7 +166,7 @@ impl<F: File> Decoder<F> {
         };
         if record.kind != Kind::Crc {
             let computed = crc32c_append(self.crc, &record.data);
-            if record.crc != computed && !mutated!(self, TornTailAccepted) {
+            if record.crc != computed && !mutated!(TornTailAccepted) {
                 return Err(self.bad_record(head, &body, DecodeErrorKind::Crc { expected: record.crc, computed }));
             }
             self.crc = computed;
@@ -195,7 +185,7 @@ impl<F: File> Decoder<F> {
     /// What looks like a write that a crash cut off, unless the record tells another length than the head that was written with it: then one of them has rotted.
     fn cut_off(&self, head: FrameHead, record: &[u8], kind: DecodeErrorKind) -> DecodeError {
         match told_bytes(record, self.offset + FRAME_HEAD_BYTES) {
-            Some(told) if told != head.record_bytes && !mutated!(self, HeadsUnchecked) => {
+            Some(told) if told != head.record_bytes && !mutated!(HeadsUnchecked) => {
                 let cause = format!("a frame of {} bytes holds a record of {told}", head.record_bytes);
                 self.damaged(DecodeErrorKind::Malformed(cause))
             }

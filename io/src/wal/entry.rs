@@ -7,8 +7,9 @@
 //! A record's type is not under its checksum, so an entry whose type rotted would pass for a hard state, and the other way round. Hence
 //! both are read strictly: what no etcd ever writes is malformed.
 
-use bytes::Bytes;
+use bytes::{BufMut as _, Bytes};
 use prost::Message;
+use prost::encoding::{encode_varint, encoded_len_varint};
 
 use detcd_core::ids::{Index, MemberId, Term};
 use detcd_core::raft::{Configuration, Entry, EntryKind, HardState, LogPosition};
@@ -53,19 +54,11 @@ impl Fields {
     }
 
     fn with(mut self, tag: u8, value: u64) -> Self {
-        self.push(tag);
-        let mut rest = value;
-        while rest >= 0x80 {
-            self.push(rest as u8 | 0x80);
-            rest >>= 7;
-        }
-        self.push(rest as u8);
+        let mut free = &mut self.bytes[self.length..];
+        free.put_u8(tag);
+        encode_varint(value, &mut free);
+        self.length = Self::BYTES_MAX - free.len();
         self
-    }
-
-    fn push(&mut self, byte: u8) {
-        self.bytes[self.length] = byte;
-        self.length += 1;
     }
 
     fn as_slice(&self) -> &[u8] {
@@ -178,7 +171,7 @@ fn state_as_written(data: &[u8]) -> Option<[u64; 3]> {
         rest = rest.strip_prefix(&[tag])?;
         *number = wire::number(&mut rest)?;
     }
-    let shortest = numbers.iter().map(|number| 1 + wire::number_bytes(*number)).sum::<usize>();
+    let shortest = numbers.iter().map(|number| 1 + encoded_len_varint(*number)).sum::<usize>();
     (rest.is_empty() && data.len() == shortest).then_some(numbers)
 }
 

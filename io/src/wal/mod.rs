@@ -35,7 +35,7 @@ use detcd_core::raft::{HardState, LogPosition, Sync, Write};
 
 pub use entry::{Metadata, SnapshotRecord};
 pub use error::{DecodeError, DecodeErrorKind, WalError};
-pub use recover::{AppliedFloor, Recovered, marks, marks_from, read, read_newest};
+pub use recover::{AppliedFloor, Opened, Recovered, marks, marks_from, read, read_newest};
 pub use repair::{Repaired, repair};
 pub use segment::{DiskSpace, Name, SEGMENT_BYTES, names, purge, purge_one};
 pub use writer::{Batch, Report, Writer};
@@ -63,20 +63,12 @@ pub struct Options {
     pub dir: PathBuf,
     /// Length at which a file is cut.
     pub segment_bytes: u64,
-    /// The known bug that it carries, in builds that prove the checkers can fail.
-    #[cfg(mutants)]
-    pub mutant: Option<crate::mutants::Mutant>,
 }
 
 impl Options {
     /// A log in this directory, with etcd's file length.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
-        Self {
-            dir: dir.into(),
-            segment_bytes: SEGMENT_BYTES,
-            #[cfg(mutants)]
-            mutant: None,
-        }
+        Self { dir: dir.into(), segment_bytes: SEGMENT_BYTES }
     }
 }
 
@@ -181,6 +173,12 @@ impl<D: Disk> Wal<D> {
         &self.options.dir
     }
 
+    /// How large each of its files is.
+    #[must_use]
+    pub const fn segment_bytes(&self) -> u64 {
+        self.options.segment_bytes
+    }
+
     /// Whose log it is.
     pub const fn metadata(&self) -> Metadata {
         self.metadata
@@ -206,7 +204,7 @@ impl<D: Disk> Wal<D> {
         let mut needs_sync = write.sync == Sync::Required || !write.entries.is_empty();
         if let Some(state) = &write.hard_state
             && !entry::is_empty(state)
-            && !mutated!(self.options, HardStateNotWritten)
+            && !mutated!(HardStateNotWritten)
         {
             needs_sync |= state.term != self.state.term || state.vote != self.state.vote;
             entry::put_state(&mut self.end.pending, &mut self.end.crc, state);
@@ -296,7 +294,7 @@ impl<D: Disk> Wal<D> {
         add(&self.stats.bytes, head.len() as u64);
         let path = dir.join(name.to_string());
         self.disk.rename(&staged, &path).await.map_err(Fault::disk("rename", &staged))?;
-        if !mutated!(self.options, CutWithoutDirSync) {
+        if !mutated!(CutWithoutDirSync) {
             self.disk.sync_dir(&dir).await.map_err(Fault::disk("sync", &dir))?;
         }
 
@@ -313,10 +311,10 @@ impl<D: Disk> Wal<D> {
         let began = Instant::now();
         let tail = self.tail();
         let mut synced = tail.file.sync_data().await;
-        if mutated!(self.options, SyncErrorIgnored) {
+        if mutated!(SyncErrorIgnored) {
             synced = Ok(());
         }
-        if synced.is_err() && mutated!(self.options, SyncErrorRetried) {
+        if synced.is_err() && mutated!(SyncErrorRetried) {
             synced = tail.file.sync_data().await;
         }
         synced.map_err(Fault::disk("sync", &tail.path))?;

@@ -14,10 +14,11 @@
 use bytes::Bytes;
 use crc32c::crc32c_append;
 use prost::Message;
+use prost::encoding::{encode_varint, encoded_len_varint};
 
 use detcd_proto::walpb;
 
-use crate::codec::wire::{self, number_bytes};
+use crate::codec::wire;
 
 /// Length of the field before each record.
 pub const FRAME_HEAD_BYTES: u64 = 8;
@@ -155,11 +156,11 @@ pub fn encode(out: &mut Vec<u8>, crc: &mut u32, kind: Kind, parts: &[&[u8]]) {
     for part in parts {
         *crc = crc32c_append(*crc, part);
     }
-    let record_bytes = head_bytes(kind, *crc) + 1 + number_bytes(data_bytes as u64) + data_bytes;
+    let record_bytes = head_bytes(kind, *crc) + 1 + encoded_len_varint(data_bytes as u64) + data_bytes;
     let pad_bytes = put_frame_head(out, record_bytes);
     put_record_head(out, kind, *crc);
     out.push(TAG_DATA);
-    put_varint(out, data_bytes as u64);
+    encode_varint(data_bytes as u64, out);
     for part in parts {
         out.extend_from_slice(part);
     }
@@ -204,17 +205,8 @@ pub fn told_bytes(record: &[u8], offset: u64) -> Option<u64> {
     let [TAG_DATA, told @ ..] = rest else { return None };
     let mut data = told;
     let data_bytes = wire::number(&mut data)?;
-    let is_whole = 0 < data_bytes && number_bytes(data_bytes) == told.len() - data.len();
+    let is_whole = 0 < data_bytes && encoded_len_varint(data_bytes) == told.len() - data.len();
     is_whole.then(|| data_bytes.saturating_add((record.len() - data.len()) as u64))
-}
-
-/// Appends a protobuf varint.
-fn put_varint(out: &mut Vec<u8>, mut value: u64) {
-    while value >= 0x80 {
-        out.push(value as u8 | 0x80);
-        value >>= 7;
-    }
-    out.push(value as u8);
 }
 
 /// The head of a record of this length, and the length of its padding.
@@ -235,13 +227,13 @@ fn put_frame_head(out: &mut Vec<u8>, record_bytes: usize) -> usize {
 
 fn put_record_head(out: &mut Vec<u8>, kind: Kind, crc: u32) {
     out.push(TAG_TYPE);
-    put_varint(out, kind.number() as u64);
+    encode_varint(kind.number() as u64, out);
     out.push(TAG_CRC);
-    put_varint(out, u64::from(crc));
+    encode_varint(u64::from(crc), out);
 }
 
 fn head_bytes(kind: Kind, crc: u32) -> usize {
-    2 + number_bytes(kind.number() as u64) + number_bytes(u64::from(crc))
+    2 + encoded_len_varint(kind.number() as u64) + encoded_len_varint(u64::from(crc))
 }
 
 #[cfg(test)]

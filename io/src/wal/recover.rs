@@ -34,6 +34,16 @@ pub struct Recovered {
     pub entries: Vec<Entry>,
 }
 
+/// A log opened at its newest mark.
+pub struct Opened<D: Disk> {
+    /// The log, ready to be written.
+    pub wal: Wal<D>,
+    /// What it says after the mark.
+    pub recovered: Recovered,
+    /// The mark.
+    pub mark: LogPosition,
+}
+
 /// How far a log reaches at least, if it is this member's: what the store of an only voter has applied was in its log before. A log that ends
 /// earlier has rotted, however much its end looks like a write that a crash cut off, and nothing of it is cut or wiped.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -135,7 +145,7 @@ impl<D: Disk> Wal<D> {
     /// Opens a log for writing and reads it from `start` on. Every file from there on is locked. Damage is an error; of a log that ends
     /// in a write cut off by a crash, [`Wal::open_repairing`] saves what came before.
     pub async fn open(disk: D, options: Options, start: LogPosition) -> Result<(Self, Recovered), WalError> {
-        if !mutated!(options, NamesNotSettled) {
+        if !mutated!(NamesNotSettled) {
             settle(&disk, &options.dir).await?;
         }
         Self::open_above(disk, options, start, None).await
@@ -161,7 +171,7 @@ impl<D: Disk> Wal<D> {
         floor: Option<AppliedFloor>,
     ) -> Result<(), WalError> {
         let end = (&*self.tail().path, self.end.offset);
-        let floor = floor.filter(|_| !mutated!(self.options, RottenEndCut));
+        let floor = floor.filter(|_| !mutated!(RottenEndCut));
         floor.map_or(Ok(()), |floor| floor.check(recovered, start, end))
     }
 
@@ -173,8 +183,8 @@ impl<D: Disk> Wal<D> {
         options: Options,
         believed: LogPosition,
         floor: Option<AppliedFloor>,
-    ) -> Result<(Self, Recovered, LogPosition), WalError> {
-        if !mutated!(options, NamesNotSettled) {
+    ) -> Result<Opened<D>, WalError> {
+        if !mutated!(NamesNotSettled) {
             settle(&disk, &options.dir).await?;
         }
         // Whatever is wrong is wrong again below, where it is told as it should be: nothing was changed yet.
@@ -183,11 +193,11 @@ impl<D: Disk> Wal<D> {
         {
             wal.expect_floor(&recovered, believed, floor)?;
             wal.clear_tail().await?;
-            return Ok((wal, recovered, believed));
+            return Ok(Opened { wal, recovered, mark: believed });
         }
         let newest = marks(&disk, &options.dir).await?.last().map_or(LogPosition::ZERO, |marked| marked.mark);
         let (wal, recovered) = Self::open_repairing(disk, options, newest, floor).await?;
-        Ok((wal, recovered, newest))
+        Ok(Opened { wal, recovered, mark: newest })
     }
 
     /// Reads a log from `start` on, with every file from there on locked and nothing changed. Also tells the newest mark that was read and may be started from.
@@ -200,10 +210,6 @@ impl<D: Disk> Wal<D> {
         let selected = select(&options.dir, &names, start.index)?;
         let segments = segments(&disk, &options.dir, selected, Mode::Write).await?;
         let mut decoder = Decoder::new(sources(&segments).await?);
-        #[cfg(mutants)]
-        {
-            decoder.mutant = options.mutant;
-        }
         let mut replay = Replay::new(start);
         replay.run(&mut decoder).await?;
         let (offset, crc) = (decoder.offset(), decoder.crc());
@@ -228,7 +234,7 @@ impl<D: Disk> Wal<D> {
         match Self::open_above(disk.clone(), options.clone(), start, floor).await {
             Err(WalError::Damaged(error)) if error.kind.is_repairable() => {
                 tracing::warn!(%error, "the WAL ends in an unfinished write");
-                if let Some(floor) = floor.filter(|_| !mutated!(options, RottenEndCut)) {
+                if let Some(floor) = floor.filter(|_| !mutated!(RottenEndCut)) {
                     floor.check(&read(&disk, &options.dir, start).await?, start, (&error.file, error.offset))?;
                 }
                 repair(&disk, &options.dir).await?;

@@ -205,9 +205,9 @@ fn a_mark_releases_only_the_files_before_the_one_that_may_hold_it() {
 fn open_newest(disk: &MemoryDisk, believed: LogPosition) -> Result<(Recovered, LogPosition), WalError> {
     // A reader reads what a member that opens it does, before that mends anything.
     let read = ready(read_newest(disk, &options(512).dir, believed)).ok();
-    let (_, recovered, newest) = ready(Wal::open_newest(disk.clone(), options(512), believed, None))?;
+    let Opened { recovered, mark, .. } = ready(Wal::open_newest(disk.clone(), options(512), believed, None))?;
     assert_eq!(read.as_ref(), Some(&recovered));
-    Ok((recovered, newest))
+    Ok((recovered, mark))
 }
 
 #[test]

@@ -111,7 +111,7 @@ impl<D: Disk> Writer<D> {
             let is_full = self.wal.pending_bytes() >= GATHER_BYTES_MAX;
             next = if is_full { None } else { self.batches.try_recv().ok() };
         }
-        if mutated!(self.wal.options, ReportBeforeSync) && *writes > 0 {
+        if mutated!(ReportBeforeSync) && *writes > 0 {
             self.wal.flush().await?;
             let _ = self.report(Report::Persisted { writes: std::mem::take(writes) }).await;
         }
@@ -128,7 +128,10 @@ impl<D: Disk> Writer<D> {
             self.room = room;
             match room {
                 DiskSpace::Enough => tracing::info!("there is room for the next WAL file again"),
-                DiskSpace::None => tracing::warn!("no room for the next WAL file"),
+                DiskSpace::None => {
+                    let (path, bytes) = (self.wal.dir().display(), self.wal.segment_bytes());
+                    tracing::warn!(%path, bytes, "no room for the next WAL file");
+                }
             }
             self.report(Report::Room(room)).await?;
         }

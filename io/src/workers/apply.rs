@@ -51,9 +51,8 @@ pub struct Applier<B> {
     waiting: VecDeque<Entry>,
     current: Option<Current>,
     applied: Index,
-    /// The known bug that it carries, and whose it is, in builds that prove the checkers can fail.
     #[cfg(mutants)]
-    pub mutant: Option<(crate::mutants::Mutant, detcd_core::ids::MemberId)>,
+    own: detcd_core::ids::MemberId,
 }
 
 /// A command in the middle of its work.
@@ -91,7 +90,7 @@ impl<B: Backend> Applier<B> {
             current: None,
             applied,
             #[cfg(mutants)]
-            mutant: None,
+            own: detcd_core::ids::MemberId(0),
         }
     }
 
@@ -163,8 +162,7 @@ impl<B: Backend> Applier<B> {
                 return Ok(None);
             }
             EntryKind::Normal => {
-                #[cfg_attr(not(mutants), expect(unused_mut, reason = "changed in builds with mutants"))]
-                let mut request = match decode(entry.payload) {
+                let request = match decode(entry.payload) {
                     Err(Undecodable::OfV2Store { path }) => {
                         tracing::info!(path, "dropping a request of the v2 store, which is gone");
                         self.pass_over(index, term);
@@ -173,11 +171,7 @@ impl<B: Backend> Applier<B> {
                     decoded => decoded.map_err(undecodable)?,
                 };
                 #[cfg(mutants)]
-                if let Some((crate::mutants::Mutant::RangesOnlyForCallers, own)) = self.mutant
-                    && !crate::handle::RequestIds::new(own, 0).is_own(request.header.id)
-                {
-                    crate::mutants::without_ranges(&mut request.command);
-                }
+                let request = self.without_ranges_of_others(request);
                 let (op, ranges) = Op::of(&request.command);
                 let counted = Counted { op, ranges, began: Instant::now() };
                 (request.header.id, ApplyRun::begin(request), Counts::Request(counted))
@@ -198,17 +192,9 @@ impl<B: Backend> Applier<B> {
         self.applied = index;
     }
 
-    fn finish(
-        &mut self,
-        current: &Current,
-        #[cfg_attr(not(mutants), expect(unused_mut, reason = "changed in builds with mutants"))] mut outcome: Outcome,
-        pin: Pin,
-        harvest: &mut ApplyReport,
-    ) {
+    fn finish(&mut self, current: &Current, outcome: Outcome, pin: Pin, harvest: &mut ApplyReport) {
         #[cfg(mutants)]
-        if let (Some((mutant, _)), Counts::Change(change)) = (self.mutant, &current.counts) {
-            crate::mutants::tamper(mutant, change.is_none(), &self.store.membership(), &mut outcome.writes);
-        }
+        let outcome = self.tampered(outcome, &current.counts);
         match &current.counts {
             Counts::Request(Counted { op, ranges, began }) => {
                 self.store.stats().on_applied(*op, *ranges, &outcome, began.elapsed());
@@ -220,7 +206,8 @@ impl<B: Backend> Applier<B> {
         self.store.absorb(outcome.writes, &outcome.events, current.index, current.term);
         self.applied = current.index;
         let revision = self.store.current();
-        harvest.answers.push((current.ticket, Applied { reply: outcome.reply, revision, term: current.term, pin }));
+        let Current { index, term, ticket, .. } = *current;
+        harvest.answers.push((ticket, Applied { reply: outcome.reply, revision, index, term, pin }));
     }
 }
 
@@ -231,5 +218,29 @@ fn raft_change(change: &ConfChange) -> Option<Change> {
         ConfChangeKind::AddLearner(_) => Some(Change::AddLearner(change.node)),
         ConfChangeKind::Remove => Some(Change::Remove(change.node)),
         ConfChangeKind::Update { .. } => None,
+    }
+}
+
+/// What known bugs do to requests and outcomes.
+#[cfg(mutants)]
+impl<B: Backend> Applier<B> {
+    /// The same, which knows whose it is.
+    pub(crate) fn of(self, own: detcd_core::ids::MemberId) -> Self {
+        Self { own, ..self }
+    }
+
+    fn without_ranges_of_others(&self, mut request: detcd_core::command::Request) -> detcd_core::command::Request {
+        let is_own = crate::handle::RequestIds::new(self.own, 0).is_own(request.header.id);
+        if crate::mutants::mutated!(RangesOnlyForCallers) && !is_own {
+            crate::mutants::without_ranges(&mut request.command);
+        }
+        request
+    }
+
+    fn tampered(&self, mut outcome: Outcome, counts: &Counts) -> Outcome {
+        if let Counts::Change(change) = counts {
+            crate::mutants::tamper(change.is_none(), &self.store.membership(), &mut outcome.writes);
+        }
+        outcome
     }
 }

@@ -79,9 +79,6 @@ pub struct Places {
     pub wals_max: usize,
     /// How many `.snap` files stay.
     pub snaps_max: usize,
-    /// The known bug that it carries, in builds that prove the checkers can fail.
-    #[cfg(mutants)]
-    pub mutant: Option<crate::mutants::Mutant>,
 }
 
 /// The task that commits.
@@ -182,13 +179,8 @@ impl<B: Backend, D: Disk> Committer<B, D> {
     /// `None`: nobody waits for it any more.
     async fn commit(&mut self, batch: &Batch) -> Result<Option<Completion>, Fault> {
         #[cfg(mutants)]
-        if let Some(first) = first_part(self.places.mutant, &self.backend, batch)? {
-            self.backend.commit(&first).await?;
-            let is_index = first.operations() == 0;
-            let rest = if !is_index { Batch { applied: batch.applied, ..Batch::default() } } else { batch.clone() };
-            self.backend.commit(&rest).await?;
-            let size = self.backend.size().await?;
-            return Ok(Some(Completion::Committed { applied: batch.applied, size }));
+        if let Some(done) = self.commit_in_parts(batch).await? {
+            return Ok(Some(done));
         }
         let mut began = Instant::now();
         while self.backend.commit(batch).await? == Committed::NoRoom {
@@ -205,38 +197,39 @@ impl<B: Backend, D: Disk> Committer<B, D> {
     }
 }
 
-/// What a committer with such a bug makes durable on its own, ahead of the rest of a batch.
-///
-/// # Errors
-/// The backend failed.
 #[cfg(mutants)]
-fn first_part<B: Backend>(
-    mutant: Option<crate::mutants::Mutant>,
-    backend: &B,
-    batch: &Batch,
-) -> Result<Option<Batch>, Fault> {
-    use crate::mutants::Mutant;
+impl<B: Backend, D: Disk> Committer<B, D> {
+    /// Commits a part of a batch ahead of the rest, or nothing but that part, if such a bug is planted.
+    async fn commit_in_parts(&self, batch: &Batch) -> Result<Option<Completion>, Fault> {
+        let Some(first) = first_part(&self.backend, batch)? else { return Ok(None) };
+        self.backend.commit(&first).await?;
+        let is_index = first.operations() == 0;
+        let rest = if !is_index { Batch { applied: batch.applied, ..Batch::default() } } else { batch.clone() };
+        self.backend.commit(&rest).await?;
+        let size = self.backend.size().await?;
+        Ok(Some(Completion::Committed { applied: batch.applied, size }))
+    }
+}
+
+/// What a committer with such a bug makes durable on its own, ahead of the rest of a batch.
+#[cfg(mutants)]
+fn first_part<B: Backend>(backend: &B, batch: &Batch) -> Result<Option<Batch>, Fault> {
+    use crate::mutants::mutated;
     use crate::store::buckets::{self, Bucket};
-    Ok(match mutant {
-        Some(Mutant::IndexBeforeRows) => Some(Batch { applied: batch.applied, ..Batch::default() }),
-        Some(Mutant::RowsBeforeIndex) => {
-            let index = backend.get(Bucket::Meta, buckets::APPLIED_INDEX)?.unwrap_or_default();
-            let index = index.as_ref().try_into().map_or(0, u64::from_be_bytes);
-            let applied = Applied { index: Index(index), ..batch.applied };
-            Some(Batch { applied, ..batch.clone() })
-        }
-        Some(Mutant::CompactionNotStored) => {
-            let mut batch = batch.clone();
-            let decided =
-                batch.tables.remove(&(Bucket::Meta, bytes::Bytes::from_static(buckets::SCHEDULED_COMPACTION)));
-            if decided.is_some() { Some(batch) } else { None }
-        }
-        Some(Mutant::AlarmNotStored) => {
-            let mut batch = batch.clone();
-            let before = batch.tables.len();
-            batch.tables.retain(|(bucket, _), value| *bucket != Bucket::Alarm || value.is_none());
-            (batch.tables.len() < before).then_some(batch)
-        }
-        _ => None,
-    })
+    if mutated!(IndexBeforeRows) {
+        return Ok(Some(Batch { applied: batch.applied, ..Batch::default() }));
+    }
+    let mut part = batch.clone();
+    if mutated!(RowsBeforeIndex) {
+        let index = backend.get(Bucket::Meta, buckets::APPLIED_INDEX)?.unwrap_or_default();
+        part.applied.index = Index(index.as_ref().try_into().map_or(0, u64::from_be_bytes));
+        return Ok(Some(part));
+    }
+    part.tables.retain(|(bucket, key), value| {
+        let is_decision = *bucket == Bucket::Meta && **key == *buckets::SCHEDULED_COMPACTION;
+        let is_lost = is_decision && mutated!(CompactionNotStored)
+            || *bucket == Bucket::Alarm && value.is_some() && mutated!(AlarmNotStored);
+        !is_lost
+    });
+    Ok((part.tables.len() < batch.tables.len()).then_some(part))
 }

@@ -1,4 +1,4 @@
-//! The sweeper: removes the rows that a compaction has left behind, without getting into anybody's way.
+//! The compactor: removes the rows that a compaction has left behind, without getting into anybody's way.
 //!
 //! One sweep at a time, in steps: of keys that are looked at, with others' turns between, and of rows that are removed, with a pause after each. Neither the applier nor a client waits for it. On its way it takes the hash
 //! that etcd's compactions take, which members compare. A crash in between loses nothing: the decision is in the store, and the next start sweeps again.
@@ -44,12 +44,9 @@ pub struct CompactionPace {
 /// The task that sweeps.
 pub struct Compactor<B> {
     store: Store<B>,
-    asker: DriverHandle,
+    driver: DriverHandle,
     pace: CompactionPace,
     faults: mpsc::Sender<Fault>,
-    /// The known bug that it carries, in builds that prove the checkers can fail.
-    #[cfg(mutants)]
-    pub mutant: Option<crate::mutants::Mutant>,
 }
 
 /// Why a sweep did not come to its end.
@@ -73,18 +70,11 @@ impl From<Fault> for Ended {
 }
 
 impl<B: Backend> Compactor<B> {
-    /// A sweeper over `store`, whose driver is asked to make its work durable. A failure of the machine goes to `faults`.
+    /// A compactor over `store`, whose driver is asked to make its work durable. A failure of the machine goes to `faults`.
     #[must_use]
-    pub fn new(store: Store<B>, asker: DriverHandle, pace: CompactionPace, faults: mpsc::Sender<Fault>) -> Self {
+    pub fn new(store: Store<B>, driver: DriverHandle, pace: CompactionPace, faults: mpsc::Sender<Fault>) -> Self {
         assert!(0 < pace.rows, "a step without budget would never end");
-        Self {
-            store,
-            asker,
-            pace,
-            faults,
-            #[cfg(mutants)]
-            mutant: None,
-        }
+        Self { store, driver, pace, faults }
     }
 
     /// Works until the driver is gone, or the machine fails.
@@ -103,7 +93,7 @@ impl<B: Backend> Compactor<B> {
             }
             tokio::select! {
                 biased;
-                () = self.asker.stopped() => return,
+                () = self.driver.stopped() => return,
                 () = self.store.compaction_applied() => {}
             }
         }
@@ -129,17 +119,17 @@ impl<B: Backend> Compactor<B> {
             // In the order in which they lie in the store: what is next to each other goes together.
             dead.sort_unstable();
             rows += dead.len();
-            for part in dead.chunks(if mutated!(self, SweepUnbounded) { usize::MAX } else { self.pace.rows }) {
+            for part in dead.chunks(if mutated!(SweepUnbounded) { usize::MAX } else { self.pace.rows }) {
                 let step = Instant::now();
                 self.store.remove(part);
-                self.asker.flush().await?;
+                self.driver.flush().await?;
                 stats.step.observe(step.elapsed());
                 tokio::time::sleep(self.pace.pause).await;
             }
         }
         let step = Instant::now();
         let ended = self.store.end_sweep(revision, hash);
-        self.asker.flush().await?;
+        self.driver.flush().await?;
         drop(ended);
         stats.step.observe(step.elapsed());
         stats.index.observe(in_index);
@@ -164,7 +154,7 @@ impl<B: Backend> Compactor<B> {
         dead: &mut Vec<RevisionKey>,
         in_index: &mut Duration,
     ) -> (Option<Bytes>, bool) {
-        let floor = if mutated!(self, SweepOneTooFar) { revision + 1 } else { revision };
+        let floor = if mutated!(SweepOneTooFar) { revision + 1 } else { revision };
         let most = self.pace.rows.saturating_mul(STEPS_AT_ONCE).min(ROWS_AT_ONCE_MAX);
         loop {
             // Who asks for small steps gets them.

@@ -36,9 +36,6 @@ pub struct Defragmenter<B> {
     waiting: Vec<Ask>,
     /// When the next bit of the store that was replaced is to be given back.
     release_due: Option<Instant>,
-    /// The known bug that it carries, in builds that prove the checkers can fail.
-    #[cfg(mutants)]
-    pub mutant: Option<crate::mutants::Mutant>,
 }
 
 struct UnderWay<B> {
@@ -56,15 +53,7 @@ impl<B: Backend> Defragmenter<B> {
     /// One that is asked through `asks`, and copies a `chunk` at a time.
     #[must_use]
     pub const fn new(asks: mpsc::Receiver<Ask>, chunk: Chunk) -> Self {
-        Self {
-            asks,
-            chunk,
-            under_way: None,
-            waiting: Vec::new(),
-            release_due: None,
-            #[cfg(mutants)]
-            mutant: None,
-        }
+        Self { asks, chunk, under_way: None, waiting: Vec::new(), release_due: None }
     }
 
     /// Waits until there is something to do. May be given up at any time.
@@ -155,11 +144,11 @@ impl<B: Backend> Defragmenter<B> {
     /// # Errors
     /// The store failed, and not only the copy.
     pub async fn on_committed(&mut self, store: &B, batch: &Batch) -> Result<(), Fault> {
-        if mutated!(self, CopyMissesBatches) {
+        if mutated!(CopyMissesBatches) {
             return Ok(());
         }
         let Some(mut under_way) = self.under_way.take() else { return Ok(()) };
-        let alive = mutated!(self, CopyKeepsTheDead).then(|| Batch { dead: Vec::new(), ..batch.clone() });
+        let alive = mutated!(CopyKeepsTheDead).then(|| Batch { dead: Vec::new(), ..batch.clone() });
         match under_way.copying.on_committed(alive.as_ref().unwrap_or(batch)).await {
             Ok(()) => {
                 under_way.committed = Some(Instant::now());

@@ -1,4 +1,4 @@
-//! The lease keeper's task: asks the keeper what is due, and takes it to the driver.
+//! The lessor's task: asks the lessor what is due, and takes it to the driver.
 //!
 //! It decides nothing; the clockwork is [`detcd_core::lease::Lessor`]. It never waits for an answer, since a tick that comes late counts as a gap: what it
 //! asked for it looks after on later ticks. Invariant: a checkpoint is in the driver's queue before anybody can see that it is under way, so
@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use detcd_core::auth::AuthInfo;
 use detcd_core::command::LeaseCheckpoint;
 use detcd_core::ids::{LeaseId, Term, Ticket};
 use detcd_core::lease::{Failure, LeaseActions, Lessor};
@@ -22,13 +23,14 @@ use crate::clock::Instant;
 use crate::codec::entry::{self, Field};
 use crate::handle::{Applied, DriverHandle, ProposeError, Request};
 use crate::limits;
+use crate::mutants::mutated;
 use crate::store::Store;
 use crate::store::backend::Backend;
 
 /// The task of one member's leases.
 pub struct LessorTask<B> {
     store: Store<B>,
-    asker: DriverHandle,
+    driver: DriverHandle,
     /// How long an answer may take.
     patience: Duration,
     proof: Option<Proof>,
@@ -38,7 +40,7 @@ pub struct LessorTask<B> {
 /// A question whether this member leads.
 struct Proof {
     term: Term,
-    /// When it was asked, by the keeper's time.
+    /// When it was asked, by the lessor's time.
     at: u64,
     until: Instant,
     answer: oneshot::Receiver<Result<(), ProposeError>>,
@@ -60,14 +62,14 @@ enum What {
 impl<B: Backend> LessorTask<B> {
     /// The task for `store`; an answer may take as long as a client's request.
     #[must_use]
-    pub const fn new(store: Store<B>, asker: DriverHandle, patience: Duration) -> Self {
-        Self { store, asker, patience, proof: None, asked: Vec::new() }
+    pub const fn new(store: Store<B>, driver: DriverHandle, patience: Duration) -> Self {
+        Self { store, driver, patience, proof: None, asked: Vec::new() }
     }
 
     /// Runs until the driver is gone.
     pub async fn run(mut self) {
         let tick = self.store.lease_rules().tick;
-        while !self.asker.is_closed() {
+        while !self.driver.is_closed() {
             tokio::time::sleep(tick).await;
             self.take_proof();
             self.take_answers();
@@ -79,11 +81,11 @@ impl<B: Backend> LessorTask<B> {
     /// Waits for something to keep: a member that nobody asks for anything is not to be woken ten times a second.
     async fn rest(&self) {
         let is_idle = self.proof.is_none() && self.asked.is_empty();
-        if is_idle && self.store.with_keeper(|keeper, _| keeper.is_at_rest()) {
+        if is_idle && self.store.with_lessor(|lessor, _| lessor.is_at_rest()) {
             tokio::select! {
                 biased;
-                () = self.asker.closed() => {}
-                () = self.asker.gauges().leading_changed() => {}
+                () = self.driver.closed() => {}
+                () = self.driver.gauges().leading_changed() => {}
                 () = self.store.lease_granted() => {}
             }
         }
@@ -94,14 +96,14 @@ impl<B: Backend> LessorTask<B> {
         match proof.answer.try_recv() {
             Ok(Ok(())) => {
                 // Answered by the leader of a term; that this member still leads in it says that it was the one.
-                if self.asker.gauges().leading() == Some(proof.term) {
+                if self.driver.gauges().leading() == Some(proof.term) {
                     self.store.on_leadership_proved(proof.term, proof.at);
                 }
                 self.proof = None;
             }
             Ok(Err(_)) | Err(oneshot::error::TryRecvError::Closed) => self.proof = None,
             Err(oneshot::error::TryRecvError::Empty) => {
-                if proof.until <= Instant::now() || self.asker.gauges().leading() != Some(proof.term) {
+                if proof.until <= Instant::now() || self.driver.gauges().leading() != Some(proof.term) {
                     self.proof = None;
                 }
             }
@@ -143,23 +145,23 @@ impl<B: Backend> LessorTask<B> {
 
     fn tick(&mut self) {
         let store = self.store.clone();
-        // Looked at first: whoever has the keeper does not wait for the store.
+        // Looked at first: whoever has the lessor does not wait for the store.
         let by = store.auth().as_root();
-        store.with_keeper(|keeper, now| {
-            let leading = self.asker.gauges().leading();
-            let LeaseActions { prove, revoke, checkpoint } = keeper.tick(now, leading);
+        store.with_lessor(|lessor, now| {
+            let leading = self.driver.gauges().leading();
+            let LeaseActions { prove, revoke, checkpoint } = lessor.tick(now, leading);
             if let Some(term) = prove {
                 self.prove(term, now);
             }
             let Some(term) = leading else { return };
             for id in revoke {
                 let message = pb::LeaseRevokeRequest { id: id.0 };
-                self.ask(keeper, now, term, What::Revoke(id), |ticket| {
-                    entry::encode_for(ticket, by.clone(), Field::LeaseRevoke, &message)
+                self.ask(lessor, now, term, What::Revoke(id), |ticket| {
+                    entry::encode(ticket, by.clone(), Field::LeaseRevoke, &message)
                 });
             }
             if !checkpoint.is_empty() {
-                self.ask(keeper, now, term, What::of(&checkpoint), |ticket| encode(ticket, &checkpoint));
+                self.ask(lessor, now, term, What::of(&checkpoint), |ticket| encode(ticket, &checkpoint));
             }
         });
     }
@@ -170,23 +172,20 @@ impl<B: Backend> LessorTask<B> {
             return;
         }
         let (answer, answered) = oneshot::channel();
-        if self.asker.try_urgently(Request::Read { answer }) {
+        if self.driver.try_urgently(Request::Read { answer }) {
             self.proof = Some(Proof { term, at, until: Instant::now() + self.patience, answer: answered });
         }
     }
 
     /// Proposes for this term alone: a member that was voted out in the meantime changes nothing.
-    fn ask(&mut self, keeper: &mut Lessor, now: u64, term: Term, what: What, encode: impl FnOnce(Ticket) -> Bytes) {
-        let ticket = self.asker.ticket();
+    fn ask(&mut self, lessor: &mut Lessor, now: u64, term: Term, what: What, encode: impl FnOnce(Ticket) -> Bytes) {
+        let ticket = self.driver.ticket();
         let (answer, answered) = oneshot::channel();
         let (kind, payload) = (EntryKind::Normal, encode(ticket));
-        let only_in = Some(term);
-        #[cfg(mutants)]
-        let only_in = only_in
-            .filter(|_| self.store.lease_rules().pace.mutant != Some(detcd_core::lease::Mutant::RevokedInAnyTerm));
+        let only_in = Some(term).filter(|_| !mutated!(RevokedInAnyTerm));
         let ask = Request::Propose { ticket, kind, payload, only_in, answer };
-        if limits::KEEPER_ASKS_MAX <= self.asked.len() || !self.asker.try_urgently(ask) {
-            return what.fail(keeper, term, Failure::Refused, now);
+        if limits::KEEPER_ASKS_MAX <= self.asked.len() || !self.driver.try_urgently(ask) {
+            return what.fail(lessor, term, Failure::Refused, now);
         }
         self.asked.push(Asked { term, what, until: Instant::now() + self.patience, answer: answered });
     }
@@ -194,7 +193,7 @@ impl<B: Backend> LessorTask<B> {
 
 impl Asked {
     fn fail<B: Backend>(&self, store: &Store<B>, why: Failure) {
-        store.with_keeper(|keeper, now| self.what.fail(keeper, self.term, why, now));
+        store.with_lessor(|lessor, now| self.what.fail(lessor, self.term, why, now));
     }
 }
 
@@ -203,10 +202,10 @@ impl What {
         Self::Checkpoint(checkpoints.iter().map(|each| each.id).collect())
     }
 
-    fn fail(&self, keeper: &mut Lessor, term: Term, why: Failure, now: u64) {
+    fn fail(&self, lessor: &mut Lessor, term: Term, why: Failure, now: u64) {
         match self {
-            Self::Revoke(id) => keeper.on_revoke_failed(term, *id, why, now),
-            Self::Checkpoint(ids) => ids.iter().for_each(|id| keeper.on_checkpoint_failed(term, *id, why, now)),
+            Self::Revoke(id) => lessor.on_revoke_failed(term, *id, why, now),
+            Self::Checkpoint(ids) => ids.iter().for_each(|id| lessor.on_checkpoint_failed(term, *id, why, now)),
         }
     }
 }
@@ -214,29 +213,29 @@ impl What {
 fn encode(ticket: Ticket, checkpoints: &[LeaseCheckpoint]) -> Bytes {
     let each = |each: &LeaseCheckpoint| pb::LeaseCheckpoint { id: each.id.0, remaining_ttl: each.remaining_ttl };
     let message = pb::LeaseCheckpointRequest { checkpoints: checkpoints.iter().map(each).collect() };
-    entry::encode(ticket, Field::LeaseCheckpoint, &message)
+    entry::encode(ticket, AuthInfo::default(), Field::LeaseCheckpoint, &message)
 }
 
 /// Has the log remember what each lease has left, if this member leads: before it ends in order, or makes room for another one. Within `patience` and a bounded number of entries; who
 /// is left out has all of its time again. To be carried out to its end: a lease whose checkpoint nobody looks after would not be renewed.
-pub async fn remember<B: Backend>(store: Store<B>, asker: DriverHandle, patience: Duration) {
+pub async fn remember<B: Backend>(store: Store<B>, driver: DriverHandle, patience: Duration) {
     let until = Instant::now() + patience;
     let mut after = None;
     for _ in 0..limits::LAST_CHECKPOINTS_MAX {
-        let Some(term) = asker.gauges().leading() else { return };
-        let (asked, next) = store.with_keeper(|keeper, now| {
-            let (checkpoints, next) = keeper.remember(after, now);
+        let Some(term) = driver.gauges().leading() else { return };
+        let (asked, next) = store.with_lessor(|lessor, now| {
+            let (checkpoints, next) = lessor.remember(after, now);
             if checkpoints.is_empty() {
                 return (None, next);
             }
             let (answer, answered) = oneshot::channel();
-            let ticket = asker.ticket();
+            let ticket = driver.ticket();
             let (kind, payload) = (EntryKind::Normal, encode(ticket, &checkpoints));
             let what = What::of(&checkpoints);
-            if asker.try_urgently(Request::Propose { ticket, kind, payload, only_in: Some(term), answer }) {
+            if driver.try_urgently(Request::Propose { ticket, kind, payload, only_in: Some(term), answer }) {
                 return (Some(Asked { term, what, until, answer: answered }), next);
             }
-            what.fail(keeper, term, Failure::Refused, now);
+            what.fail(lessor, term, Failure::Refused, now);
             (None, None)
         });
         if let Some(mut asked) = asked {
@@ -277,7 +276,7 @@ mod tests {
     const TERM: Term = Term(3);
 
     /// A leader that was voted out revokes nothing in a later term, which may have renewed the lease (etcd issue 15247). The simulator cannot see
-    /// this: there nothing comes between what the keeper asks for and the driver that takes it.
+    /// this: there nothing comes between what the lessor asks for and the driver that takes it.
     #[tokio::test(start_paused = true)]
     async fn revocations_and_checkpoints_hold_in_their_term_alone() {
         let rules = LeaseSettings::new(Duration::from_millis(100), 10);
@@ -290,8 +289,8 @@ mod tests {
         let gauges = Arc::new(Gauges::default());
         gauges.elect(TERM);
         let tickets = RequestIds::new(MemberId(1), 0);
-        let asker = DriverHandle::new(asks, urgent, gauges, tickets);
-        tokio::spawn(LessorTask::new(store, asker, Duration::from_secs(7)).run());
+        let driver = DriverHandle::new(asks, urgent, gauges, tickets);
+        tokio::spawn(LessorTask::new(store, driver, Duration::from_secs(7)).run());
         let (mut revoked, mut remembered) = (0, 0);
         while revoked == 0 || remembered == 0 {
             match asked.recv().await.unwrap() {
@@ -303,7 +302,7 @@ mod tests {
                         _ => remembered += 1,
                     }
                 }
-                other => panic!("a keeper does not ask for {other:?}"),
+                other => panic!("a lessor does not ask for {other:?}"),
             }
         }
         assert_eq!(revoked, 1, "the one that was over");
@@ -322,8 +321,8 @@ mod tests {
         let (asks, _asks) = mpsc::channel(1);
         let (urgent, mut asked) = mpsc::channel(16);
         let gauges = Arc::new(Gauges::default());
-        let asker = DriverHandle::new(asks, urgent, Arc::clone(&gauges), RequestIds::new(MemberId(1), 0));
-        tokio::spawn(LessorTask::new(store.clone(), asker, Duration::from_secs(7)).run());
+        let driver = DriverHandle::new(asks, urgent, Arc::clone(&gauges), RequestIds::new(MemberId(1), 0));
+        tokio::spawn(LessorTask::new(store.clone(), driver, Duration::from_secs(7)).run());
         let hour = Duration::from_secs(3_600);
         assert!(tokio::time::timeout(hour, asked.recv()).await.is_err(), "it follows");
 
@@ -341,7 +340,7 @@ mod tests {
             match next(&mut asked).await {
                 Request::Read { answer } => answer.send(Ok(())).unwrap(),
                 Request::Propose { only_in, .. } => break only_in,
-                other => panic!("a keeper does not ask for {other:?}"),
+                other => panic!("a lessor does not ask for {other:?}"),
             }
         };
         let after = begin.elapsed();

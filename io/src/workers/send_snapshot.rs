@@ -11,22 +11,22 @@ use crate::snapshots::SnapshotEvent;
 /// The task that has copies made, one at a time.
 #[derive(Debug)]
 pub struct SnapshotSender {
-    asker: DriverHandle,
+    driver: DriverHandle,
     copies: CopierHandle,
     wanted: mpsc::Receiver<MemberId>,
     made: mpsc::Sender<SnapshotEvent>,
 }
 
 impl SnapshotSender {
-    /// A shipper for the driver that holds the other ends.
+    /// A snapshot sender for the driver that holds the other ends.
     #[must_use]
     pub const fn new(
-        asker: DriverHandle,
+        driver: DriverHandle,
         copies: CopierHandle,
         wanted: mpsc::Receiver<MemberId>,
         made: mpsc::Sender<SnapshotEvent>,
     ) -> Self {
-        Self { asker, copies, wanted, made }
+        Self { driver, copies, wanted, made }
     }
 
     /// Works until the driver is gone.
@@ -41,7 +41,7 @@ impl SnapshotSender {
 
     async fn make(&self, to: MemberId) -> Option<StoreCopy> {
         // What the copy holds may be no older than what the log still has.
-        if let Err(why) = self.asker.flush().await {
+        if let Err(why) = self.driver.flush().await {
             tracing::warn!(%to, ?why, "no snapshot for a member that needs one");
             return None;
         }

@@ -9,7 +9,7 @@ use detcd_core::raft::{Entry, EntryKind, HardState, LogPosition, Sync, Write};
 use detcd_io::disk::RealDisk;
 use detcd_io::entropy::Entropy;
 use detcd_io::wal::fuzz::ready;
-use detcd_io::wal::{Metadata, Options, Recovered, SnapshotRecord, Wal, purge, read};
+use detcd_io::wal::{Metadata, Opened, Options, Recovered, SnapshotRecord, Wal, purge, read};
 
 use super::recorder::{Call, Recorder};
 use super::{Effort, ensure, judge, judge_from, new_root, real};
@@ -184,7 +184,7 @@ fn check(life: &Life, root: &Path, acknowledged: Option<usize>, is_believed: boo
     // A start believes the newest `.snap` file, which may be there before the mark in the log, or be lost.
     let believed = if is_believed { sayings[sayings.len() - 1].mark } else { LogPosition::ZERO };
     let opened = ready(Wal::open_newest(RealDisk::default(), options(&directory), believed, None));
-    let (mut wal, recovered, mark) = opened.map_err(|error| error.to_string())?;
+    let Opened { mut wal, recovered, mark } = opened.map_err(|error| error.to_string())?;
     let found = Said { entries: recovered.entries, state: recovered.hard_state, mark };
     let is_lawful = sayings.iter().any(|said| said.found() == found);
     ensure(is_lawful, || format!("acknowledged was {:?}, found is {found:?}", sayings[0].found()))?;
@@ -209,7 +209,8 @@ fn check_again(life: &Life, root: &Path, acknowledged: Option<usize>, entropy: &
     let (recorder, found_calls) = Recorder::take_over(root);
     let open = |directory: &Path| {
         let opened = ready(Wal::open_newest(RealDisk::default(), options(directory), LogPosition::ZERO, None));
-        let (wal, Recovered { entries, hard_state: state, .. }, mark) = opened.map_err(|error| error.to_string())?;
+        let Opened { wal, recovered, mark } = opened.map_err(|error| error.to_string())?;
+        let Recovered { entries, hard_state: state, .. } = recovered;
         Ok::<_, String>((wal, Said { entries, state, mark }))
     };
     let (mut wal, found) = open(&directory)?;

@@ -35,6 +35,17 @@ pub(crate) struct Expect {
     pub(crate) keys: usize,
     pub(crate) leases: usize,
     pub(crate) alarms: usize,
+    pub(crate) access: Rights,
+}
+
+/// Users and roles by name: a user's roles; a role's permissions, each with its kind, key and end of the range.
+#[derive(Debug, Default, Deserialize, Eq, PartialEq)]
+#[serde(default)]
+pub(crate) struct Rights {
+    pub(crate) enabled: bool,
+    pub(crate) revision: u64,
+    pub(crate) users: BTreeMap<String, Vec<String>>,
+    pub(crate) roles: BTreeMap<String, Vec<[String; 3]>>,
 }
 
 /// All of them, by name.

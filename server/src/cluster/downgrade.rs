@@ -9,6 +9,7 @@ use detcd_io::store::backend::Backend;
 use detcd_proto::membershippb;
 use tonic::Status;
 
+use crate::auth::Administrator;
 use crate::cluster::publish::VERSION_LEAST;
 use crate::context::ServerContext;
 use crate::status::{self, Refused};
@@ -18,7 +19,7 @@ impl<B: Backend> ServerContext<B> {
     ///
     /// # Errors
     /// etcd's status.
-    pub async fn validate_downgrade(&self, target: &str) -> Result<String, Status> {
+    pub async fn validate_downgrade(&self, _: &Administrator, target: &str) -> Result<String, Status> {
         let target = parse(target).ok_or(Refused::DowngradeFormat)?;
         let version = self.store().membership().cluster_version().ok_or(Refused::NoClusterVersion)?;
         self.check_downgrade(target).await?;
@@ -29,28 +30,29 @@ impl<B: Backend> ServerContext<B> {
     ///
     /// # Errors
     /// etcd's status.
-    pub async fn enable_downgrade(&self, target: &str) -> Result<String, Status> {
+    pub async fn enable_downgrade(&self, by: &Administrator, target: &str) -> Result<String, Status> {
         let target = parse(target).ok_or(Refused::DowngradeFormat)?;
         self.check_downgrade(target).await?;
         let set = membershippb::DowngradeInfoSetRequest { enabled: true, ver: target.to_string() };
-        self.set_downgrade(&set).await?;
+        self.set_downgrade(by, &set).await?;
         Ok(self.shown_version())
     }
 
     /// Gives a downgrade up. That there is none, or that it did not work, is no error, as in etcd.
-    pub async fn cancel_downgrade(&self) -> String {
-        if let Err(status) = self.try_cancel().await {
+    pub async fn cancel_downgrade(&self, by: &Administrator) -> String {
+        if let Err(status) = self.try_cancel(by).await {
             tracing::warn!(%status, "failed to cancel downgrade");
         }
         self.shown_version()
     }
 
-    async fn try_cancel(&self) -> Result<(), Status> {
+    async fn try_cancel(&self, by: &Administrator) -> Result<(), Status> {
         self.read_barrier().await?;
         if !self.store().membership().downgrade().enabled {
             return Err(Refused::NoDowngrade.into());
         }
-        self.set_downgrade(&membershippb::DowngradeInfoSetRequest { enabled: false, ver: String::new() }).await
+        let set = membershippb::DowngradeInfoSetRequest { enabled: false, ver: String::new() };
+        self.set_downgrade(by, &set).await
     }
 
     async fn check_downgrade(&self, target: Version) -> Result<(), Status> {
@@ -58,8 +60,12 @@ impl<B: Backend> ServerContext<B> {
         may_downgrade(&self.store().membership(), target).map_err(Status::from)
     }
 
-    async fn set_downgrade(&self, set: &membershippb::DowngradeInfoSetRequest) -> Result<(), Status> {
-        let answer = self.propose(Field::DowngradeInfoSet, set).await?;
+    async fn set_downgrade(
+        &self,
+        by: &Administrator,
+        set: &membershippb::DowngradeInfoSetRequest,
+    ) -> Result<(), Status> {
+        let answer = self.propose(by.caller(), Field::DowngradeInfoSet, set).await?;
         answer.reply.map(drop).map_err(|why| status::status(status::rejected(why)))
     }
 

@@ -21,13 +21,13 @@ const TICKS_LEFT: u64 = 2;
 
 /// Shortens the wait for the first leader once a majority is connected. Ends when there is a leader, or with the member.
 pub async fn advance<B: Backend>(member: &ServerContext<B>, raft: Raft) {
-    let asker = member.asker();
-    while asker.gauges().leader().is_none() && !asker.is_closed() {
+    let driver = member.driver();
+    while driver.gauges().leader().is_none() && !driver.is_closed() {
         if let Some(first) = first_of_majority(member) {
             let is_first = raft.pre_vote && first == member.identity().member;
             // No wait is as long as two election timeouts.
             let ticks = if is_first { 2 * raft.election_ticks } else { raft.election_ticks.saturating_sub(TICKS_LEFT) };
-            if asker.advance_election(u32::try_from(ticks).unwrap_or(u32::MAX)).is_ok() {
+            if driver.advance_election(u32::try_from(ticks).unwrap_or(u32::MAX)).is_ok() {
                 tracing::info!(ticks, "connected to a majority; shortening the first wait for a leader");
                 return;
             }

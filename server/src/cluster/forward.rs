@@ -1,4 +1,4 @@
-//! What a member asks of another member's services beside Raft: the leader's lease keeper, its view of learners, and everybody's version.
+//! What a member asks of another member's services beside Raft: the leader's lessor, its view of learners, and everybody's version and data.
 //!
 //! The binary asks over HTTP (`docs/protocol/http.md`), the simulator in its own way; a member that is alone asks nobody.
 
@@ -8,6 +8,7 @@ use std::pin::Pin;
 use detcd_core::ids::LeaseId;
 use detcd_core::membership;
 
+use crate::cluster::promotions::NotPromotable;
 use crate::lease::LeaseSeen;
 
 /// An answer on its way.
@@ -18,8 +19,21 @@ pub type Asking<T> = Pin<Box<dyn Future<Output = Result<T, ForwardError>> + Send
 pub enum ForwardError {
     /// The member was not reached, or is not the one to ask: another attempt may find the right one.
     Again,
-    /// It said no, in these words.
-    Refused(String),
+    /// The leader does not promote the learner.
+    NotPromoted(NotPromotable),
+    /// The member has no hash for what was asked, for this reason.
+    NotHashed(&'static str),
+}
+
+/// What a member tells of its keys.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct HashTold {
+    /// Their hash at the revision that was asked for.
+    pub hash: u32,
+    /// The last compaction that it takes into account; -1 if there was none.
+    pub compacted: i64,
+    /// The newest revision that the member has.
+    pub current: i64,
 }
 
 /// The versions that a member tells of itself.
@@ -40,11 +54,14 @@ pub trait MemberClient: Send + Sync + 'static {
     /// Asks whether a member, as a leader, takes what a checkpoint stored of a lease away before it renews it. An etcd does so only with a gate that is off by default.
     fn clears_checkpoints(&self, urls: Vec<String>) -> Asking<bool>;
 
-    /// Promotes a learner; answers the members after it.
-    fn promote(&self, urls: Vec<String>, id: u64) -> Asking<Vec<membership::Member>>;
+    /// Promotes a learner for whoever has this token; answers the members after it.
+    fn promote(&self, urls: Vec<String>, id: u64, token: Option<String>) -> Asking<Vec<membership::Member>>;
 
     /// Asks for a member's version.
     fn versions(&self, urls: Vec<String>) -> Asking<Versions>;
+
+    /// Asks a member of this cluster for the hash of its keys at a revision.
+    fn hash_keys(&self, urls: Vec<String>, cluster: u64, revision: i64) -> Asking<HashTold>;
 }
 
 /// Nobody to ask.
@@ -68,11 +85,15 @@ impl MemberClient for NoMembers {
         unheard()
     }
 
-    fn promote(&self, _: Vec<String>, _: u64) -> Asking<Vec<membership::Member>> {
+    fn promote(&self, _: Vec<String>, _: u64, _: Option<String>) -> Asking<Vec<membership::Member>> {
         unheard()
     }
 
     fn versions(&self, _: Vec<String>) -> Asking<Versions> {
+        unheard()
+    }
+
+    fn hash_keys(&self, _: Vec<String>, _: u64, _: i64) -> Asking<HashTold> {
         unheard()
     }
 }

@@ -13,9 +13,11 @@ use detcd_io::boot::url::Url;
 use detcd_io::clock::{Instant, wall_millis};
 use detcd_io::codec::conf_change::{self, Proposed};
 use detcd_io::store::backend::Backend;
-use tonic::{Code, Status};
+use tonic::Status;
 
+use crate::auth::{Administrator, Caller};
 use crate::cluster::forward::ForwardError;
+use crate::cluster::promotions::{NotPromotable, PromoteError};
 use crate::context::ServerContext;
 use crate::status::{self, Refused};
 
@@ -33,17 +35,19 @@ impl<B: Backend> ServerContext<B> {
     /// etcd's status.
     pub async fn add_member(
         &self,
+        caller: Caller,
         peer_urls: &[String],
         is_learner: bool,
     ) -> Result<(membership::Member, Vec<membership::Member>), Status> {
         let urls = parsed(peer_urls)?;
+        let by = self.administrator(caller).await?;
         let seconds = (wall_millis() / 1000).to_string();
         let id = identity::member_id(&urls, &seconds);
         let peer_urls = urls.iter().map(ToString::to_string).collect();
         let added = membership::Member { id, peer_urls, is_learner, ..membership::Member::default() };
         self.check_addition(is_learner)?;
         let change = if is_learner { Proposed::AddLearner(&added) } else { Proposed::AddVoter(&added) };
-        let members = self.change_members(id, change).await?;
+        let members = self.change_members(&by, id, change).await?;
         Ok((added, members))
     }
 
@@ -51,74 +55,88 @@ impl<B: Backend> ServerContext<B> {
     ///
     /// # Errors
     /// etcd's status.
-    pub async fn remove_member(&self, id: MemberId) -> Result<Vec<membership::Member>, Status> {
+    pub async fn remove_member(&self, by: &Administrator, id: MemberId) -> Result<Vec<membership::Member>, Status> {
         self.check_removal(id)?;
-        self.change_members(id, Proposed::Remove).await
+        self.change_members(by, id, Proposed::Remove).await
     }
 
     /// Says where a member is reached from now on. Bad URLs are refused: etcd lets them through to the members, which then panic.
     ///
     /// # Errors
     /// etcd's status.
-    pub async fn update_member(&self, id: MemberId, peer_urls: &[String]) -> Result<Vec<membership::Member>, Status> {
+    pub async fn update_member(
+        &self,
+        by: &Administrator,
+        id: MemberId,
+        peer_urls: &[String],
+    ) -> Result<Vec<membership::Member>, Status> {
         let peer_urls = parsed(peer_urls)?.iter().map(ToString::to_string).collect();
         let updated = membership::Member { id, peer_urls, ..membership::Member::default() };
-        self.change_members(id, Proposed::Update(&updated)).await
+        self.change_members(by, id, Proposed::Update(&updated)).await
     }
 
     /// Gives a learner its vote. Only the leader knows how far it has come, so it is asked.
     ///
     /// # Errors
-    /// etcd's status.
-    pub async fn promote_member(&self, id: MemberId) -> Result<Vec<membership::Member>, Status> {
-        match self.promote_as_leader(id).await {
-            Err(status) if status.message() == status::refused(Refused::NotLeader).1 => {}
+    /// The leader's.
+    pub async fn promote_member(
+        &self,
+        by: &Administrator,
+        id: MemberId,
+    ) -> Result<Vec<membership::Member>, PromoteError> {
+        match self.promote_as_leader(by, id).await {
+            Err(PromoteError::NotLeader) => {}
             answered => return answered,
         }
         let asking = async {
             loop {
                 let urls = self.leader_urls().await;
-                match self.forward().promote(urls, id.0).await {
+                match self.forward().promote(urls, id.0, by.caller().token().map(str::to_owned)).await {
                     Ok(members) => return Ok(members),
-                    Err(ForwardError::Refused(text)) => return Err(refused_by_leader(text)),
-                    Err(ForwardError::Again) => tokio::time::sleep(AGAIN).await,
+                    Err(ForwardError::NotPromoted(why)) => return Err(PromoteError::Learner(why)),
+                    Err(ForwardError::Again | ForwardError::NotHashed(_)) => tokio::time::sleep(AGAIN).await,
                 }
             }
         };
-        tokio::time::timeout(self.limits().timeout, asking).await.unwrap_or_else(|_| Err(Refused::Timeout.into()))
+        let answered = tokio::time::timeout(self.limits().timeout, asking).await;
+        answered.unwrap_or_else(|_| Err(PromoteError::Other(Refused::Timeout.into())))
     }
 
     /// Gives a learner its vote, if this member leads.
     ///
     /// # Errors
-    /// etcd's status; [`Refused::NotLeader`] if another one leads.
-    pub async fn promote_as_leader(&self, id: MemberId) -> Result<Vec<membership::Member>, Status> {
-        let outcome = self.try_promote(id).await;
-        self.counts().promotions.count(&outcome);
+    /// [`PromoteError::NotLeader`] if another one leads, or what keeps the learner from its vote.
+    pub async fn promote_as_leader(
+        &self,
+        by: &Administrator,
+        id: MemberId,
+    ) -> Result<Vec<membership::Member>, PromoteError> {
+        let outcome = self.try_promote(by, id).await;
+        self.counters().promotions.count(&outcome);
         outcome
     }
 
-    async fn try_promote(&self, id: MemberId) -> Result<Vec<membership::Member>, Status> {
-        let progress = self.asker().progress(id).await.map_err(|why| status::status(status::unanswered(why)))?;
-        let Some(progress) = progress else { return Err(Refused::NotLeader.into()) };
-        let Some(matched) = progress.matched else {
-            return Err(status::status(status::rejected(Rejected::MemberNotFound)));
+    async fn try_promote(&self, by: &Administrator, id: MemberId) -> Result<Vec<membership::Member>, PromoteError> {
+        let unanswered = |why| PromoteError::Other(status::status(status::unanswered(why)));
+        let Some(progress) = self.driver().progress(id).await.map_err(unanswered)? else {
+            return Err(PromoteError::NotLeader);
         };
+        let Some(matched) = progress.matched else { return Err(PromoteError::Learner(NotPromotable::NotFound)) };
         if u128::from(matched.0) * 100 < u128::from(progress.own.0) * u128::from(READY_PERCENT) {
-            return Err(Refused::LearnerNotReady.into());
+            return Err(PromoteError::Learner(NotPromotable::NotReady));
         }
         if self.limits().strict_reconfig && !may_promote(&self.store().membership()) {
-            return Err(Refused::NotEnoughStarted.into());
+            return Err(PromoteError::NotEnoughStarted);
         }
-        self.change_members(id, Proposed::Promote).await
+        self.log_change(by, id, Proposed::Promote).await.map_err(PromoteError::Other)?.map_err(PromoteError::from)
     }
 
     /// Makes a member the leader, and waits until it is. Only the present leader does it, and what its leases have left goes with the leadership.
     ///
     /// # Errors
     /// etcd's status; or the member stops.
-    pub async fn move_leader(&self, to: MemberId) -> Result<(), Status> {
-        let gauges = self.asker().gauges();
+    pub async fn move_leader(&self, _: &Administrator, to: MemberId) -> Result<(), Status> {
+        let gauges = self.driver().gauges();
         if gauges.leader() != Some(self.identity().member) {
             return Err(Refused::NotLeader.into());
         }
@@ -126,9 +144,9 @@ impl<B: Backend> ServerContext<B> {
             return Err(Refused::BadTransferee.into());
         }
         self.remember_leases().await;
-        self.asker().transfer(to).map_err(|why| status::status(status::unanswered(why)))?;
+        self.driver().transfer(to).map_err(|why| status::status(status::unanswered(why)))?;
         while gauges.leader() != Some(to) {
-            if self.asker().is_closed() {
+            if self.driver().is_closed() {
                 return Err(Refused::Stopped.into());
             }
             tokio::time::sleep(self.store().lease_rules().tick).await;
@@ -139,7 +157,7 @@ impl<B: Backend> ServerContext<B> {
     /// Hands leadership to the voter that is connected longest, before this member stops. Best effort, within the request timeout.
     pub async fn retire(&self) {
         let own = self.identity().member;
-        if self.asker().gauges().leader() != Some(own) {
+        if self.driver().gauges().leader() != Some(own) {
             return;
         }
         let others = voters(&self.store().membership()).into_iter().filter(|&id| id != own);
@@ -147,8 +165,8 @@ impl<B: Backend> ServerContext<B> {
         let Some((_, to)) = connected.min() else { return };
         let moved = tokio::select! {
             biased;
-            moved = tokio::time::timeout(self.limits().timeout, self.move_leader(to)) => moved.map(|moved| moved.map(|()| to)),
-            () = self.deposed() => Ok(self.heir()),
+            moved = tokio::time::timeout(self.limits().timeout, self.move_leader(&Administrator::MEMBER, to)) => moved.map(|moved| moved.map(|()| to)),
+            () = self.deposed() => Ok(self.transferee()),
         };
         match moved {
             Ok(Ok(to)) => tracing::info!(to = %to, "leadership was handed over"),
@@ -162,7 +180,7 @@ impl<B: Backend> ServerContext<B> {
         let election = Duration::from_millis(self.store().lease_rules().pace.extension);
         let mut last = Instant::now();
         loop {
-            match self.asker().gauges().leader() {
+            match self.driver().gauges().leader() {
                 Some(leader) if leader == self.identity().member => last = Instant::now(),
                 Some(_) => return,
                 None if election <= last.elapsed() => return,
@@ -173,14 +191,14 @@ impl<B: Backend> ServerContext<B> {
     }
 
     /// Who leads now, whoever was asked to.
-    fn heir(&self) -> Result<MemberId, Status> {
-        self.asker().gauges().leader().ok_or_else(|| Refused::NoLeader.into())
+    fn transferee(&self) -> Result<MemberId, Status> {
+        self.driver().gauges().leader().ok_or_else(|| Refused::NoLeader.into())
     }
 
     /// Where the leader is reached by other members; waits until there is one.
     pub(crate) async fn leader_urls(&self) -> Vec<String> {
         loop {
-            let leader = self.asker().gauges().leader();
+            let leader = self.driver().gauges().leader();
             let urls = leader.and_then(|id| self.store().membership().get(id).map(|member| member.peer_urls.clone()));
             match urls {
                 Some(urls) => return urls,
@@ -222,12 +240,27 @@ impl<B: Backend> ServerContext<B> {
         Ok(())
     }
 
-    async fn change_members(&self, id: MemberId, change: Proposed<'_>) -> Result<Vec<membership::Member>, Status> {
-        let answer = self.propose_change(|ticket| conf_change::encode(ticket, id, &change)).await?;
-        match answer.reply.map_err(|why| status::status(status::rejected(why)))? {
-            Reply::Members(members) => Ok(members),
+    async fn change_members(
+        &self,
+        by: &Administrator,
+        id: MemberId,
+        change: Proposed<'_>,
+    ) -> Result<Vec<membership::Member>, Status> {
+        self.log_change(by, id, change).await?.map_err(|why| status::status(status::rejected(why)))
+    }
+
+    /// Puts a change into the log. The inner answer is that of every member.
+    async fn log_change(
+        &self,
+        by: &Administrator,
+        id: MemberId,
+        change: Proposed<'_>,
+    ) -> Result<Result<Vec<membership::Member>, Rejected>, Status> {
+        let answer = self.propose_change(by, |ticket| conf_change::encode(ticket, id, &change)).await?;
+        Ok(answer.reply.map(|reply| match reply {
+            Reply::Members(members) => members,
             reply => unreachable!("a membership change is answered by the members, not by {reply:?}"),
-        }
+        }))
     }
 
     /// How many of these members, this one included, have been connected long enough to count on.
@@ -273,12 +306,6 @@ fn may_add_voter(membership: &Membership) -> bool {
 fn may_remove_voter(membership: &Membership, id: MemberId) -> bool {
     let (started, voters) = started(membership, Some(id));
     voters != 0 && quorum(voters) <= started
-}
-
-/// The status of what the leader said of a promotion.
-fn refused_by_leader(text: String) -> Status {
-    let missing = status::rejected(Rejected::MemberNotFound);
-    if text == missing.1 { status::status(missing) } else { Status::new(Code::FailedPrecondition, text) }
 }
 
 fn may_promote(membership: &Membership) -> bool {

@@ -1,4 +1,4 @@
-//! Promotions of learners that were decided here, counted for those who watch.
+//! What keeps a learner from its vote, and promotions that were decided here, counted for those who watch.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -7,6 +7,61 @@ use detcd_core::reply::Rejected;
 use tonic::Status;
 
 use crate::status::{self, Refused};
+
+/// What is wrong with a learner that shall vote. A leader says it to the members that asked it.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum NotPromotable {
+    /// There is no such member.
+    NotFound,
+    /// It votes already.
+    NotLearner,
+    /// It is too far behind the leader.
+    NotReady,
+}
+
+/// Why a learner was not promoted.
+#[derive(Clone, Debug)]
+pub enum PromoteError {
+    /// Another member leads, and is to be asked.
+    NotLeader,
+    /// It is the learner's affair.
+    Learner(NotPromotable),
+    /// Too few members have started for one more voter.
+    NotEnoughStarted,
+    /// There was no answer, or one that is not about promotions.
+    Other(Status),
+}
+
+impl From<Rejected> for PromoteError {
+    fn from(why: Rejected) -> Self {
+        match why {
+            Rejected::MemberNotFound | Rejected::MemberRemoved => Self::Learner(NotPromotable::NotFound),
+            Rejected::MemberNotLearner => Self::Learner(NotPromotable::NotLearner),
+            why => Self::Other(status::status(status::rejected(why))),
+        }
+    }
+}
+
+impl From<NotPromotable> for Status {
+    fn from(why: NotPromotable) -> Self {
+        match why {
+            NotPromotable::NotFound => status::status(status::rejected(Rejected::MemberNotFound)),
+            NotPromotable::NotLearner => status::status(status::rejected(Rejected::MemberNotLearner)),
+            NotPromotable::NotReady => Refused::LearnerNotReady.into(),
+        }
+    }
+}
+
+impl From<PromoteError> for Status {
+    fn from(why: PromoteError) -> Self {
+        match why {
+            PromoteError::NotLeader => Refused::NotLeader.into(),
+            PromoteError::Learner(why) => why.into(),
+            PromoteError::NotEnoughStarted => Refused::NotEnoughStarted.into(),
+            PromoteError::Other(status) => status,
+        }
+    }
+}
 
 /// How many went well, and how many did not, by etcd's own words.
 type Told = (u64, BTreeMap<&'static str, u64>);
@@ -17,12 +72,12 @@ pub struct Promotions(Mutex<Told>);
 
 impl Promotions {
     /// What it came to. That another member leads is nobody's failure.
-    pub fn count<T>(&self, outcome: &Result<T, Status>) {
+    pub fn count<T>(&self, outcome: &Result<T, PromoteError>) {
         let mut told = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match outcome {
             Ok(_) => told.0 += 1,
-            Err(status) => {
-                if let Some(why) = reason(status.message()) {
+            Err(why) => {
+                if let Some(why) = reason(why) {
                     *told.1.entry(why).or_default() += 1;
                 }
             }
@@ -37,20 +92,14 @@ impl Promotions {
 }
 
 /// The reason as a label: a closed set, in the words that etcd has inside.
-fn reason(said: &str) -> Option<&'static str> {
-    let is = |refused| said == status::refused(refused).1;
-    if is(Refused::NotLeader) {
-        None
-    } else if said == status::rejected(Rejected::MemberNotFound).1 {
-        Some("membership: ID not found")
-    } else if said == status::rejected(Rejected::MemberNotLearner).1 {
-        Some("membership: can only promote a learner member")
-    } else if is(Refused::LearnerNotReady) {
-        Some(status::refused(Refused::LearnerNotReady).1)
-    } else if is(Refused::NotEnoughStarted) {
-        Some(status::refused(Refused::NotEnoughStarted).1)
-    } else {
-        Some("etcdserver: request timed out")
+const fn reason(why: &PromoteError) -> Option<&'static str> {
+    match why {
+        PromoteError::NotLeader => None,
+        PromoteError::Learner(NotPromotable::NotFound) => Some("membership: ID not found"),
+        PromoteError::Learner(NotPromotable::NotLearner) => Some("membership: can only promote a learner member"),
+        PromoteError::Learner(NotPromotable::NotReady) => Some(status::refused(Refused::LearnerNotReady).1),
+        PromoteError::NotEnoughStarted => Some(status::refused(Refused::NotEnoughStarted).1),
+        PromoteError::Other(_) => Some("etcdserver: request timed out"),
     }
 }
 
@@ -62,10 +111,11 @@ mod tests {
     fn failures_are_told_apart_by_a_closed_set_of_reasons() {
         let promotions = Promotions::default();
         promotions.count(&Ok(()));
-        for refused in [Refused::NotLeader, Refused::LearnerNotReady, Refused::LearnerNotReady, Refused::Stopped] {
-            promotions.count::<()>(&Err(refused.into()));
+        let behind = PromoteError::Learner(NotPromotable::NotReady);
+        let stopped = PromoteError::Other(Refused::Stopped.into());
+        for why in [PromoteError::NotLeader, behind.clone(), behind, stopped, Rejected::MemberNotFound.into()] {
+            promotions.count::<()>(&Err(why));
         }
-        promotions.count::<()>(&Err(status::status(status::rejected(Rejected::MemberNotFound))));
         let (done, failed) = promotions.read();
         assert_eq!(done, 1);
         let failed: Vec<_> = failed.into_iter().collect();

@@ -9,8 +9,10 @@ use detcd_io::codec::entry::Field;
 use detcd_io::store::backend::Backend;
 use detcd_proto::membershippb;
 
+use crate::auth::Caller;
 use crate::cluster::downgrade;
 use crate::context::ServerContext;
+use crate::log::repeats::Repeats;
 
 /// The version that a cluster of such members agrees on.
 pub const CLUSTER_VERSION: Version = Version::new(3, 7, 0);
@@ -23,6 +25,9 @@ const VERSION_PAUSE: Duration = Duration::from_secs(4);
 
 /// The pause between two attempts.
 const AGAIN: Duration = Duration::from_millis(100);
+
+/// Different reasons for which attempts fail that the log tells in a while.
+const REASONS_MAX: usize = 8;
 
 /// The pause between two looks for the first leader, for which the member's clients wait.
 const LEADER_POLL: Duration = Duration::from_millis(10);
@@ -41,13 +46,13 @@ pub async fn publish<B: Backend>(member: &ServerContext<B>, client_urls: &[Strin
 /// Keeps the cluster's version at what its oldest member speaks, while this member leads: at once where there is nobody to ask, otherwise every few seconds, as etcd does.
 /// Ends with the member.
 pub async fn decide_versions<B: Backend>(member: &ServerContext<B>) {
-    let asker = member.asker();
-    while !asker.is_closed() {
-        if asker.gauges().leading().is_some()
+    let driver = member.driver();
+    while !driver.is_closed() {
+        if driver.gauges().leading().is_some()
             && let Some(version) = version_to_set(member).await
         {
             let set = membershippb::ClusterVersionSetRequest { ver: version.to_string() };
-            if let Err(status) = member.propose(Field::ClusterVersionSet, &set).await {
+            if let Err(status) = member.propose(&Caller::MEMBER, Field::ClusterVersionSet, &set).await {
                 tracing::warn!(%status, "the cluster's version was not set; trying again");
             }
         }
@@ -55,7 +60,7 @@ pub async fn decide_versions<B: Backend>(member: &ServerContext<B>) {
         tokio::select! {
             biased;
             () = tokio::time::sleep(patience) => {}
-            () = asker.stopped() => return,
+            () = driver.stopped() => return,
         }
     }
 }
@@ -74,11 +79,14 @@ async fn version_to_set<B: Backend>(member: &ServerContext<B>) -> Option<Version
 
 async fn until_applied<B: Backend>(member: &ServerContext<B>, field: Field, message: &impl prost::Message) {
     // Requests look less often.
-    while member.asker().gauges().leader().is_none() {
+    while member.driver().gauges().leader().is_none() {
         tokio::time::sleep(LEADER_POLL).await;
     }
-    while let Err(status) = member.propose(field, message).await {
-        tracing::warn!(%status, "publishing failed; trying again");
+    let mut told = Repeats::new(REASONS_MAX);
+    while let Err(status) = member.propose(&Caller::MEMBER, field, message).await {
+        if told.may_tell(status.message().to_owned()) {
+            tracing::warn!(%status, "publishing failed; trying again");
+        }
         tokio::time::sleep(AGAIN).await;
     }
 }

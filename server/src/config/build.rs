@@ -3,12 +3,13 @@
 //! Invariant: whatever a flag asks for is either in the [`Config`] or refused by name. Nothing is taken and then forgotten.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use detcd_io::boot::inspect::MemberPaths;
 use detcd_io::boot::options::{ClusterState, Recovery, StartOptions, cluster_of_one};
-use detcd_io::boot::url::{Scheme, Url};
+use detcd_io::boot::url::Url;
 use detcd_io::limits;
 use detcd_io::peer;
 use detcd_io::store::online_copy::Chunk;
@@ -16,29 +17,30 @@ use detcd_io::store::overlay::OverlayMax;
 use detcd_io::workers::apply::ApplyBudget;
 use detcd_io::workers::compact::CompactionPace;
 
-use super::logging;
 use super::validate::{DEFAULT_CLUSTER, retention};
-use super::{Config, Data, Keepalive, Limits, Raft, Refused, Sockets, Store, Urls, Warnings, Watch};
+use super::{Browsers, Config, Data, Keepalive, Limits, Raft, Refused, Sockets, Store, Urls, Warnings, Watch};
+use super::{features, logging, tls, tokens};
 use crate::flags::settings::Settings;
 use crate::flags::table::Support;
 use crate::flags::value::is_default;
 use crate::log::{Line, Severity};
 use crate::watch;
 
-/// Builds the configuration from values that [`super::validate::validate`] has accepted.
+/// Builds the configuration from values that [`super::validate::validate`] has accepted; `open` reads a file.
 ///
 /// # Errors
 /// Something that is not built yet, or never will be.
-pub fn build(settings: &Settings, lines: &mut Vec<Line>) -> Result<Config, Refused> {
+pub fn build(
+    settings: &Settings,
+    open: impl Fn(&Path) -> io::Result<Vec<u8>>,
+    lines: &mut Vec<Line>,
+) -> Result<Config, Refused> {
     refuse_unbuilt(settings, lines)?;
     if REQUEST_BYTES_MAX < settings.unsigned("max-request-bytes") {
         let reason = "members take messages of at most 64 MiB from each other, so it may be 66 MB at most";
         return Err(Refused::Never { flag: "max-request-bytes", reason });
     }
     let logging = logging::build(settings, lines)?;
-    for name in ["listen-peer-urls", "listen-client-urls"] {
-        plain(name, settings.urls(name))?;
-    }
     let listen_peer = settings.urls("listen-peer-urls").to_vec();
     let advertise_peer = settings.urls("initial-advertise-peer-urls").to_vec();
     let is_everywhere = |url: &Url| url.host_port().is_some_and(|(host, _port)| host == "0.0.0.0");
@@ -47,22 +49,27 @@ pub fn build(settings: &Settings, lines: &mut Vec<Line>) -> Result<Config, Refus
             "peers are told http://localhost:2380; set --initial-advertise-peer-urls to an address they can reach";
         lines.push(Line::new(Severity::Warn, message));
     }
+    let local_address = features::local_address(settings, &advertise_peer, lines);
     let asked = asked(settings, advertise_peer.clone());
     let data = data(settings, &asked.name, lines);
+    let tls = tls::build(settings, &data.places.data_dir);
     Ok(Config {
         asked,
         data,
         urls: Urls {
             listen_peer,
             listen_client: settings.urls("listen-client-urls").to_vec(),
+            listen_client_http: settings.urls("listen-client-http-urls").to_vec(),
+            listen_metrics: settings.urls("listen-metrics-urls").to_vec(),
             advertise_peer,
             advertise_client: settings.urls("advertise-client-urls").to_vec(),
         },
         sockets: Sockets {
             reuse_port: settings.switch("socket-reuse-port"),
             reuse_address: settings.switch("socket-reuse-address"),
+            tls,
+            local_address,
         },
-        keepalive: keepalive(settings),
         raft: raft(settings),
         limits: Limits {
             strict_reconfig: settings.switch("strict-reconfig-check"),
@@ -73,13 +80,19 @@ pub fn build(settings: &Settings, lines: &mut Vec<Line>) -> Result<Config, Refus
                 0 => QUOTA_BYTES,
                 bytes => bytes,
             },
+            keepalive: keepalive(settings),
+            browsers: Browsers {
+                origins: settings.texts("cors").to_vec(),
+                hosts: settings.texts("host-whitelist").to_vec(),
+            },
+            json_gateway: settings.switch("enable-grpc-gateway"),
         },
         store: store(settings)?,
         watch: watch(settings, lines),
         logging,
         warnings: warnings(settings),
-        // Anything else is basic, as in etcd.
-        extensive_metrics: settings.text("metrics") == "extensive",
+        auth: tokens::build(settings, open, lines)?,
+        features: features::build(settings)?,
     })
 }
 
@@ -103,14 +116,6 @@ fn refuse_unbuilt(settings: &Settings, lines: &mut Vec<Line>) -> Result<(), Refu
         }
     }
     Ok(())
-}
-
-/// Only TCP in the clear is listened on so far.
-fn plain(name: &str, urls: &[Url]) -> Result<(), Refused> {
-    match urls.iter().find(|url| url.scheme() != Scheme::Http) {
-        Some(url) => Err(Refused::NotBuilt { what: format!("the scheme {} in --{name}", url.scheme().name()) }),
-        None => Ok(()),
-    }
 }
 
 fn asked(settings: &Settings, advertise_peer_urls: Vec<Url>) -> StartOptions {
@@ -177,15 +182,17 @@ fn duration(settings: &Settings, name: &str) -> Duration {
     Duration::from_nanos(u64::try_from(settings.nanos(name)).unwrap_or(0))
 }
 
-/// If either time is zero, both are gRPC's own, as in etcd.
+/// If either time is zero, both are gRPC's own, as in etcd, and so is that of clients.
 fn keepalive(settings: &Settings) -> Keepalive {
     let interval = duration(settings, "grpc-keepalive-interval");
     let timeout = duration(settings, "grpc-keepalive-timeout");
+    let least = duration(settings, "grpc-keepalive-min-time");
+    let client_interval = if least.is_zero() { Duration::from_mins(5) } else { least };
     if interval.is_zero() || timeout.is_zero() {
-        return Keepalive { interval: Duration::from_hours(2), timeout: Duration::from_secs(20) };
+        return Keepalive { interval: Duration::from_hours(2), timeout: Duration::from_secs(20), client_interval };
     }
     // gRPC pings once a second at most.
-    Keepalive { interval: interval.max(Duration::from_secs(1)), timeout }
+    Keepalive { interval: interval.max(Duration::from_secs(1)), timeout, client_interval }
 }
 
 fn warnings(settings: &Settings) -> Warnings {
@@ -193,7 +200,9 @@ fn warnings(settings: &Settings) -> Warnings {
         0 => Duration::from_millis(300),
         _ => duration(settings, "warning-unary-request-duration"),
     };
-    Warnings { apply: duration(settings, "warning-apply-duration"), unary_request }
+    // Anything else is basic, as in etcd.
+    let extensive_metrics = settings.text("metrics") == "extensive";
+    Warnings { apply: duration(settings, "warning-apply-duration"), unary_request, extensive_metrics }
 }
 
 fn store(settings: &Settings) -> Result<Store, Refused> {

@@ -84,7 +84,8 @@ impl FuzzInput {
 /// What holds for every configuration.
 fn check(config: &Config) {
     let urls = &config.urls;
-    for list in [&urls.listen_peer, &urls.listen_client, &urls.advertise_peer, &urls.advertise_client] {
+    let listen = [&urls.listen_peer, &urls.listen_client, &urls.listen_client_http, &urls.listen_metrics];
+    for list in listen.into_iter().chain([&urls.advertise_peer, &urls.advertise_client]) {
         assert!(list.is_sorted_by(|one, next| one < next), "{list:?}");
     }
     assert!(config.raft.heartbeat * 5 <= config.raft.election && config.raft.election_ticks >= 5);

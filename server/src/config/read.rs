@@ -15,11 +15,7 @@ use crate::flags::{environment, file};
 use crate::log::{Line, Severity};
 
 /// Reads the configuration. `words` is the command line without the program's name, `open` reads a file.
-pub fn read(
-    words: &[String],
-    variables: &[(String, String)],
-    open: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
-) -> Outcome {
+pub fn read(words: &[String], variables: &[(String, String)], open: impl Fn(&Path) -> io::Result<Vec<u8>>) -> Outcome {
     let mut lines = Vec::new();
     let result = request(words, variables, open, &mut lines);
     Outcome { lines, result }
@@ -28,7 +24,7 @@ pub fn read(
 fn request(
     words: &[String],
     variables: &[(String, String)],
-    open: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
+    open: impl Fn(&Path) -> io::Result<Vec<u8>>,
     lines: &mut Vec<Line>,
 ) -> Result<Request, Refused> {
     let mut typed = Settings::default();
@@ -48,17 +44,17 @@ fn request(
         environment::read(variables, &mut typed, lines)?;
         (typed, Road::Typed)
     } else {
-        (from_file(path, open, lines)?, Road::File)
+        (from_file(path, &open, lines)?, Road::File)
     };
     validate(&settings, road, lines)?;
     deprecations(&settings, lines);
-    let config = build::build(&settings, lines)?;
+    let config = build::build(&settings, open, lines)?;
     Ok(Request::Start(Box::new(config)))
 }
 
 fn from_file(
     path: &str,
-    open: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
+    open: impl Fn(&Path) -> io::Result<Vec<u8>>,
     lines: &mut Vec<Line>,
 ) -> Result<Settings, Refused> {
     let bytes = open(Path::new(path)).map_err(|error| {

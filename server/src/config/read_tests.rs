@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use detcd_io::boot::url::join;
+
 use super::*;
 use crate::config::Config;
 use crate::flags::table::FLAGS;
@@ -155,8 +157,34 @@ fn command_lines_are_refused_in_etcds_words() {
         ),
         ("--auth-token=x", "1: auth: invalid auth options"),
         ("--auth-token=simple,x", "1: auth: invalid auth options"),
+        ("--auth-token=jwt,sign-method=HS256,sign-method=HS256", "1: auth: invalid auth options"),
+        ("--auth-token=jwt,sign-method=HS256,priv-key=gone", "1: auth: invalid auth options"),
+        ("--auth-token=jwt,sign-method=HS256,ttl=x", "1: auth: invalid auth options"),
+        ("--auth-token=jwt,sign-method=RS256", "1: auth: missing key data"),
+        ("--auth-token=jwt", "1: auth: invalid auth options"),
         // The only rows that are not etcd's: it takes both, then spins, or commits after every change.
         ("--backend-batch-interval=-1s", "1: --backend-batch-interval must not be negative (set to -1s)"),
+        ("--cipher-suites=TLS_A", "1: unexpected TLS cipher suite \"TLS_A\""),
+        (
+            "--cipher-suites=TLS_ECDHE_RSA_WITH_RC4_128_SHA --tls-max-version=TLS1.2",
+            "1: none of --cipher-suites is built in detcd, and --tls-max-version leaves no other; add TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256 or TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
+        ),
+        (
+            "--listen-peer-urls=https://1.1.1.1:1",
+            "1: TLS key/cert (--peer-cert-file, --peer-key-file) must be provided for peer url https://1.1.1.1:1 with HTTPS scheme",
+        ),
+        (
+            "--peer-cert-allowed-cn=a,b --peer-cert-allowed-hostname=c",
+            "1: AllowedCNs and AllowedHostnames are mutually exclusive (cns=[\"a\", \"b\"], hostnames=[\"c\"])",
+        ),
+        (
+            "--peer-auto-tls --peer-cert-allowed-cn=a",
+            "1: --peer-cert-allowed-cn cannot be kept with --peer-auto-tls: certificates that members make for themselves prove nothing. Give certificates of an authority, or leave --peer-cert-allowed-cn out",
+        ),
+        (
+            "--auto-tls --client-cert-auth",
+            "1: --client-cert-auth cannot be kept with --auto-tls: certificates that members make for themselves prove nothing. Give certificates of an authority, or leave --client-cert-auth out",
+        ),
         ("--backend-batch-limit=-1", "1: --backend-batch-limit must not be negative (set to -1)"),
         ("--config-file=gone", "1: open gone: no such file or directory"),
     ];
@@ -168,22 +196,17 @@ fn command_lines_are_refused_in_etcds_words() {
 #[test]
 fn what_is_not_built_is_refused_by_name_and_taken_at_its_default() {
     let refused = [
-        ("--listen-metrics-urls=http://1.1.1.1:1", "--listen-metrics-urls is not built yet in detcd"),
-        ("--listen-client-http-urls=http://1.1.1.1:1", "--listen-client-http-urls is not built yet in detcd"),
-        ("--cert-file=c --key-file=k", "--cert-file is not built yet in detcd"),
-        ("--peer-auto-tls", "--peer-auto-tls is not built yet in detcd"),
-        ("--auth-token=jwt,sign-method=RS256", "--auth-token is not built yet in detcd"),
-        ("--bcrypt-cost=3", "--bcrypt-cost is not built yet in detcd"),
         ("--discovery-srv=d", "--discovery-srv is not built yet in detcd"),
         ("--discovery-endpoints=e --discovery-token=t", "--discovery-endpoints is not built yet in detcd"),
-        ("--feature-gates=InitialCorruptCheck=true", "--feature-gates is not built yet in detcd"),
-        ("--listen-peer-urls=https://1.1.1.1:1", "the scheme https in --listen-peer-urls is not built yet in detcd"),
         (
-            "--listen-client-urls=unix://a --advertise-client-urls=http://a:1",
-            "the scheme unix in --listen-client-urls is not built yet in detcd",
+            "--feature-gates=FastLeaseKeepAlive=false",
+            "--feature-gates=FastLeaseKeepAlive=false is not offered by detcd: a renewal waits for the log only where its lease is not known yet",
+        ),
+        (
+            "--feature-gates=AllBeta=0,FastLeaseKeepAlive=1",
+            "--feature-gates=TxnModeWriteWithSharedBuffer=false is not offered by detcd: no transaction copies a buffer for its reads",
         ),
         ("--log-outputs=systemd/journal", "systemd/journal in --log-outputs is not built yet in detcd"),
-        ("--cors=http://a:80", "--cors is not built yet in detcd"),
         (
             "--max-request-bytes=66000001",
             "--max-request-bytes is not offered by detcd: members take messages of at most 64 MiB from each other, so it may be 66 MB at most",
@@ -194,7 +217,7 @@ fn what_is_not_built_is_refused_by_name_and_taken_at_its_default() {
     }
     let taken = "--listen-metrics-urls= --auth-token=simple --unsafe-no-fsync=false --quota-backend-bytes=2147483648 \
                  --auto-compaction-mode=revision --auto-compaction-retention=0s --feature-gates=AllAlpha=false,FastLeaseKeepAlive=true \
-                 --metrics=basic --cors=* --host-whitelist=* --raft-read-timeout=1s --enable-grpc-gateway=false --v2-deprecation=gone \
+                 --metrics=basic --cors=* --host-whitelist=* --raft-read-timeout=1s --enable-grpc-gateway=true --v2-deprecation=gone \
                  --force --snapshot=1 --compaction-batch-limit=1000 --watch-progress-notify-interval=10m0s --bcrypt-cost=10";
     let plain = outcome("", "", "");
     assert_eq!(config(&outcome(taken, "", "")), config(&plain), "a default that is said changes nothing");
@@ -209,10 +232,23 @@ fn sources_set_what_they_say() {
         |config| format!("{} {}", config.data.places.data_dir.display(), config.data.places.wal_dir.display());
     let ticks: Fact = |config| format!("{:?} {}", config.raft.heartbeat, config.raft.election_ticks);
     let batch: Fact = |config| format!("{:?} {}", config.store.batch_interval, config.store.batch_ops_max);
-    let limits: Fact = |config| format!("{:?}", config.limits);
+    let limits: Fact = |config| {
+        let limits = &config.limits;
+        let (streams, quota) = (limits.streams_max, limits.quota_bytes);
+        format!("{} {} {} {streams} {quota}", limits.strict_reconfig, limits.txn_ops_max, limits.request_bytes_max)
+    };
+    let json: Fact = |config| config.limits.json_gateway.to_string();
+    let compares: Fact = |config| {
+        let features = &config.features;
+        format!("{} {:?} {:?}", features.compares_at_start, features.compares_data, features.compares_compactions)
+    };
+    let browsers: Fact = |config| format!("{:?}", config.limits.browsers);
+    let calls_from: Fact = |config| format!("{:?}", config.sockets.local_address);
     let logging: Fact = |config| format!("{:?}", config.logging);
     let client: Fact =
         |config| format!("{:?}", config.urls.listen_client.iter().map(ToString::to_string).collect::<Vec<_>>());
+    let apart: Fact =
+        |config| format!("{}|{}", join(&config.urls.listen_client_http), join(&config.urls.listen_metrics));
     let kept: Fact = |config| {
         let data = &config.data;
         format!("{} {} {} {}", data.snapshot_entries, data.catch_up_entries, data.wals_max, data.snapshots_max)
@@ -248,13 +284,7 @@ fn sources_set_what_they_say() {
         ("", "", "", dirs, "default.etcd default.etcd/member/wal"),
         ("", "", "", ticks, "100ms 10"),
         ("", "", "", batch, "100ms 10000"),
-        (
-            "",
-            "",
-            "",
-            limits,
-            "Limits { strict_reconfig: true, txn_ops_max: 128, request_bytes_max: 1572864, streams_max: 4294967295, quota_bytes: 2147483648 }",
-        ),
+        ("", "", "", limits, "true 128 1572864 4294967295 2147483648"),
         ("", "", "", logging, "Logging { threshold: Info, format: Json, outputs: [Stderr] }"),
         ("", "", "", client, "[\"http://localhost:2379\"]"),
         ("", "", "", kept, "10000 5000 5 5"),
@@ -271,13 +301,46 @@ fn sources_set_what_they_say() {
         ("--heartbeat-interval 200 --election-timeout 1000", "", "", ticks, "200ms 5"),
         ("--election-timeout 50000", "", "", ticks, "100ms 500"),
         ("--listen-client-urls= --advertise-client-urls=http://a:1", "", "", client, "[\"http://localhost:2379\"]"),
+        (
+            "--listen-metrics-urls http://1.1.1.1:2,http://1.1.1.1:1 --listen-client-http-urls http://1.1.1.1:3",
+            "",
+            "",
+            apart,
+            "http://1.1.1.1:3|http://1.1.1.1:1,http://1.1.1.1:2",
+        ),
+        ("--enable-grpc-gateway=false", "", "", json, "false"),
+        ("--compact-hash-check-time 5s", "", "", compares, "false None None"),
+        ("--feature-gates InitialCorruptCheck=true --corrupt-check-time 2m", "", "", compares, "true Some(120s) None"),
+        ("--feature-gates CompactHashCheck=true", "", "", compares, "false None Some(60s)"),
+        (
+            "--feature-gates SetMemberLocalAddr=true --initial-advertise-peer-urls http://127.0.0.1:1,http://10.0.0.7:1",
+            "",
+            "",
+            calls_from,
+            "Some(10.0.0.7)",
+        ),
+        ("--initial-advertise-peer-urls http://10.0.0.7:1", "", "", calls_from, "None"),
+        (
+            "--cors http://b:80,http://a:80 --host-whitelist h,localhost",
+            "",
+            "",
+            browsers,
+            "Browsers { origins: [\"http://a:80\", \"http://b:80\"], hosts: [\"h\", \"localhost\"] }",
+        ),
+        (
+            "--listen-client-urls unix:///run/d.sock --advertise-client-urls unix:///run/d.sock",
+            "",
+            "",
+            client,
+            "[\"unix:///run/d.sock\"]",
+        ),
         ("--backend-batch-interval 5ms --backend-batch-limit 7", "", "", batch, "5ms 7"),
         (
             "--strict-reconfig-check=false --max-txn-ops 1 --max-request-bytes 2 --max-concurrent-streams 3 --quota-backend-bytes -4",
             "",
             "",
             limits,
-            "Limits { strict_reconfig: false, txn_ops_max: 1, request_bytes_max: 2, streams_max: 3, quota_bytes: -4 }",
+            "false 1 2 3 -4",
         ),
         (
             "--log-level debug --log-format console --log-outputs stdout",
@@ -360,7 +423,6 @@ fn environments_and_files_are_refused_in_etcds_words() {
             "",
             "1: invalid value \"x\" for ETCD_HEARTBEAT_INTERVAL: parse error".to_owned(),
         ),
-        ("", "ETCD_CERT_FILE=c ETCD_KEY_FILE=k", "", "1: --cert-file is not built yet in detcd".to_owned()),
         ("--config-file=f", "", "max-wals: x", format!("{json} string into Go struct field configYAML.Config.max-wals of type uint")),
         ("--config-file=f", "", "max-wals: -1", format!("{json} number -1 into Go struct field configYAML.Config.max-wals of type uint")),
         ("--config-file=f", "", "pre-vote: 'true'", format!("{json} string into Go struct field configYAML.Config.pre-vote of type bool (write it without quotes)")),
@@ -374,7 +436,7 @@ fn environments_and_files_are_refused_in_etcds_words() {
         ("--config-file=f", "", "listen-peer-urls: 1.1.1.1:1", "1: unexpected error setting up listen-peer-urls: parse \"1.1.1.1:1\": first path segment in URL cannot contain colon".to_owned()),
         ("--config-file=f", "", "initial-cluster-state: x", "1: unexpected clusterState \"x\"".to_owned()),
         ("--config-file=f", "", "feature-gates: X=true", "1: unrecognized feature gate: X".to_owned()),
-        ("--config-file=f", "", "peer-transport-security:\n  cert-file: c", "1: --peer-cert-file is not built yet in detcd".to_owned()),
+        ("--config-file=f", "", "peer-transport-security:\n  cert-file: c", "1: --peer-cert-file and --peer-key-file must both be given, or neither".to_owned()),
         ("--config-file=f", "", "discovery-config:\n  token: t", "1: both --discovery-token and --discovery-endpoints must be set".to_owned()),
         ("--config-file=f", "", "max-txn-ops: 99999999999", String::new()),
     ];
@@ -478,6 +540,33 @@ fn help_and_version_come_before_everything_else() {
 }
 
 #[test]
+fn what_flags_say_of_tls_holds_for_their_port() {
+    use crate::config::tls::{Allowed, Certificate, KeyFiles, Protocol};
+    let tls = |words: &str| config(&outcome(words, "", "")).sockets.tls.clone();
+    let files = |certificate: &str, key: &str| KeyFiles { certificate: certificate.into(), key: key.into() };
+    let client = tls("--cert-file=c --key-file=k --trusted-ca-file=t").client;
+    assert_eq!(client.certificate, Certificate::Files(files("c", "k")));
+    assert!(client.asks_for_certificate && !client.names_users && !client.compares_address);
+    assert!(tls("--client-cert-auth").client.names_users);
+    let peer =
+        tls("--peer-client-cert-file=c --peer-client-key-file=k --peer-cert-allowed-cn=a,b --peer-crl-file=r").peer;
+    assert_eq!((peer.certificate, peer.call_certificate), (Certificate::None, Some(files("c", "k"))));
+    assert_eq!(peer.allowed, Allowed::Names(vec!["a".to_owned(), "b".to_owned()]));
+    assert!(peer.compares_address && peer.revoked == Some("r".into()));
+    assert!(!tls("--peer-skip-client-san-verification").peer.compares_address);
+    let generated = tls("--auto-tls --self-signed-cert-validity=0 --data-dir=d --listen-client-urls=https://0.0.0.0:1 --advertise-client-urls=https://a:1").client;
+    let hosts = vec!["0.0.0.0".to_owned(), "a".to_owned()];
+    assert_eq!(
+        generated.certificate,
+        Certificate::Generated { directory: "d/fixtures/client".into(), hosts, years: 1 }
+    );
+    let suites = "TLS_RSA_WITH_AES_128_CBC_SHA,TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305,TLS_AES_128_GCM_SHA256";
+    let protocol = tls(&format!("--tls-max-version=TLS1.2 --cipher-suites={suites}")).protocol;
+    let cipher_suites = Some(vec!["TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256"]);
+    assert_eq!(protocol, Protocol { has_tls12: true, has_tls13: false, cipher_suites });
+}
+
+#[test]
 fn refusals_are_reported_the_way_etcd_ends() {
     let report = |words: &str| outcome(words, "", "").result.expect_err("refused").report();
     let syntax = report("--nonsense");
@@ -490,7 +579,7 @@ fn refusals_are_reported_the_way_etcd_ends() {
         ["failed to verify flags", "advertise client URLs are not set"]
     );
     assert_eq!(messages("--auth-token=x"), ["discovery failed"]);
-    assert_eq!(messages("--auto-tls"), ["failed to verify flags"]);
+    assert_eq!(messages("--discovery-srv=d"), ["failed to verify flags"]);
     let level = report("--log-level=x");
     assert_eq!((level.stderr.as_str(), level.exit_code), ("unrecognized level: \"x\"\n", 2));
     let shadowed = outcome("--name a", "ETCD_NAME=b", "").result.expect_err("refused").report();

@@ -41,6 +41,14 @@ pub enum Refused {
         /// Why.
         reason: &'static str,
     },
+    /// A feature that cannot be switched off.
+    #[error("--feature-gates={gate}=false is not offered by detcd: {reason}")]
+    AlwaysOn {
+        /// Its gate.
+        gate: &'static str,
+        /// Why.
+        reason: &'static str,
+    },
 }
 
 /// What to print and how to exit.
@@ -76,7 +84,8 @@ impl Refused {
             | Self::File(_)
             | Self::Invalid(_)
             | Self::NotBuilt { .. }
-            | Self::Never { .. } => failed(Severity::Warn, "failed to verify flags"),
+            | Self::Never { .. }
+            | Self::AlwaysOn { .. } => failed(Severity::Warn, "failed to verify flags"),
         };
         let stderr = match self {
             Self::Flag(_) => format!("{text}\n{}", help::usage()),

@@ -3,12 +3,17 @@
 //! Invariant: the rules run in etcd's order and answer in etcd's words, so that of several mistakes the same one is named first. What detcd
 //! has not built yet is refused only after these, by `build.rs`.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
 use detcd_core::mvcc::auto_compact::Retention;
-use detcd_io::boot::url::{Scheme, Url, join, split_host_port};
+use detcd_io::boot::url::{Url, join, split_host_port};
 
-use super::logging;
+use super::tls::is_secure;
+use super::{logging, tls as certificates};
+use crate::auth::jwt::KeyError;
+use crate::flags::gates::resolve;
 use crate::flags::settings::Settings;
 use crate::flags::value::{format_duration, parse_duration};
 use crate::log::{Line, Severity};
@@ -126,6 +131,43 @@ pub enum Invalid {
     /// TLS 1.3 chooses for itself.
     #[error("cipher suites cannot be configured when only TLS1.3 is enabled")]
     CipherSuites,
+    /// No such cipher.
+    #[error("unexpected TLS cipher suite {0:?}")]
+    CipherSuite(String),
+    /// Nothing is left to speak.
+    #[error(
+        "none of --cipher-suites is built in detcd, and --tls-max-version leaves no other; add TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256 or TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"
+    )]
+    NoCipherSuite,
+    /// A certificate without its key, or the other way round.
+    #[error("--{certificate} and --{key} must both be given, or neither")]
+    HalfPair {
+        /// The certificate's flag.
+        certificate: &'static str,
+        /// The key's.
+        key: &'static str,
+    },
+    /// TLS without a certificate.
+    #[error("TLS key/cert (--peer-cert-file, --peer-key-file) must be provided for peer url {0} with HTTPS scheme")]
+    PeerCertificate(String),
+    /// Two rules for the same.
+    #[error("AllowedCNs and AllowedHostnames are mutually exclusive (cns={names:?}, hostnames={hosts:?})")]
+    AllowedTwice {
+        /// `--peer-cert-allowed-cn`.
+        names: Vec<String>,
+        /// `--peer-cert-allowed-hostname`.
+        hosts: Vec<String>,
+    },
+    /// Others are to be verified where nobody can be.
+    #[error(
+        "--{flag} cannot be kept with --{generated}: certificates that members make for themselves prove nothing. Give certificates of an authority, or leave --{flag} out"
+    )]
+    Unverifiable {
+        /// The flag that wants it.
+        flag: &'static str,
+        /// The flag that prevents it.
+        generated: &'static str,
+    },
     /// One address for two things.
     #[error("cannot bind both --listen-client-urls and --listen-client-http-urls on the same url {0}")]
     SameAddress(String),
@@ -138,6 +180,9 @@ pub enum Invalid {
     /// No such kind of token.
     #[error("auth: invalid auth options")]
     AuthToken,
+    /// Keys that tokens cannot be signed with.
+    #[error(transparent)]
+    AuthKeys(KeyError),
     /// A time or count below zero, which etcd would take for a very busy store.
     #[error("--{flag} must not be negative (set to {value})")]
     Negative {
@@ -158,7 +203,14 @@ impl Invalid {
                 | Self::SameAddress(_)
                 | Self::ClientCertificate(_)
                 | Self::MetricsCertificate
+                | Self::CipherSuite(_)
+                | Self::NoCipherSuite
+                | Self::HalfPair { .. }
+                | Self::PeerCertificate(_)
+                | Self::AllowedTwice { .. }
+                | Self::Unverifiable { .. }
                 | Self::AuthToken
+                | Self::AuthKeys(_)
         )
     }
 }
@@ -215,7 +267,7 @@ fn addresses(settings: &Settings, lines: &mut Vec<Line>) -> Result<(), Invalid> 
 /// A listener's host is an address or `localhost`: looking a name up could give any machine's.
 fn bindable(urls: &[Url]) -> Result<(), Invalid> {
     for url in urls {
-        if let Scheme::Unix | Scheme::Unixs = url.scheme() {
+        if url.scheme().is_local() {
             continue;
         }
         let (host, _port) = split_host_port(url.authority()).map_err(Invalid::Bind)?;
@@ -228,7 +280,7 @@ fn bindable(urls: &[Url]) -> Result<(), Invalid> {
 
 fn callable(urls: &[Url]) -> Result<(), String> {
     for url in urls {
-        if let Scheme::Unix | Scheme::Unixs = url.scheme() {
+        if url.scheme().is_local() {
             continue;
         }
         let (host, _port) = split_host_port(url.authority())?;
@@ -302,7 +354,7 @@ fn features(settings: &Settings, lines: &mut Vec<Line>) -> Result<(), Invalid> {
             _ => return Err(Invalid::Tracing("less than 1000000")),
         }
     }
-    let gates = settings.gates();
+    let gates = resolve(settings.gates());
     match (gates["LeaseCheckpoint"], gates["LeaseCheckpointPersist"]) {
         (false, true) => return Err(Invalid::LeaseCheckpoint),
         (true, false) => {
@@ -336,13 +388,13 @@ fn tls(settings: &Settings) -> Result<(), Invalid> {
 
 /// What etcd only finds while it starts. Here it is found before anything is touched.
 fn starting(settings: &Settings, lines: &mut Vec<Line>) -> Result<(), Invalid> {
+    certificates::check(settings, lines)?;
     let client = settings.urls("listen-client-urls");
     let http = settings.urls("listen-client-http-urls");
     let has_certificate =
         settings.switch("auto-tls") || !(settings.text("cert-file").is_empty() || settings.text("key-file").is_empty());
     for url in client.iter().chain(http) {
-        let is_secure = matches!(url.scheme(), Scheme::Https | Scheme::Unixs);
-        if is_secure && !has_certificate {
+        if is_secure(url) && !has_certificate {
             return Err(Invalid::ClientCertificate(url.to_string()));
         }
     }
@@ -350,7 +402,7 @@ fn starting(settings: &Settings, lines: &mut Vec<Line>) -> Result<(), Invalid> {
         return Err(Invalid::SameAddress(url.to_string()));
     }
     let metrics = settings.urls("listen-metrics-urls");
-    if !has_certificate && metrics.iter().any(|url| matches!(url.scheme(), Scheme::Https | Scheme::Unixs)) {
+    if !has_certificate && metrics.iter().any(is_secure) {
         return Err(Invalid::MetricsCertificate);
     }
     retention(settings)?;
@@ -364,9 +416,10 @@ fn starting(settings: &Settings, lines: &mut Vec<Line>) -> Result<(), Invalid> {
         let line = Line::new(Severity::Warn, "quota exceeds the maximum value");
         lines.push(line.with("quota-size-bytes", settings.signed("quota-backend-bytes")));
     }
-    if !(4..=31).contains(&settings.unsigned("bcrypt-cost")) {
+    let cost = settings.unsigned("bcrypt-cost");
+    if !u32::try_from(cost).is_ok_and(|cost| BCRYPT_COSTS.contains(&cost)) {
         let line = Line::new(Severity::Warn, "use default bcrypt cost instead of the invalid given cost");
-        lines.push(line.with("given-cost", settings.unsigned("bcrypt-cost")).with("default-cost", 10));
+        lines.push(line.with("given-cost", cost).with("default-cost", BCRYPT_COST));
     }
     let interval = settings.nanos("backend-batch-interval");
     if interval < 0 {
@@ -378,6 +431,10 @@ fn starting(settings: &Settings, lines: &mut Vec<Line>) -> Result<(), Invalid> {
     }
     Ok(())
 }
+
+/// What a hash may cost, and what it does otherwise.
+pub(super) const BCRYPT_COSTS: RangeInclusive<u32> = 4..=31;
+pub(super) const BCRYPT_COST: u32 = 10;
 
 /// Longer requests are taken, with a warning.
 const REQUEST_BYTES_RECOMMENDED: u64 = 10 * 1024 * 1024;
@@ -412,7 +469,11 @@ const MILLI_NANOS: u64 = 1_000_000;
 fn token(options: &str, lines: &mut Vec<Line>) -> Result<(), Invalid> {
     let mut parts = options.split(',');
     let kind = parts.next().unwrap_or_default();
-    if !parts.all(|part| part.matches('=').count() == 1) || !matches!(kind, "simple" | "jwt" | "") {
+    let options: Vec<&str> = parts.collect();
+    let names: BTreeSet<&str> =
+        options.iter().filter_map(|option| option.split_once('=')).map(|(name, _)| name).collect();
+    let is_sound = options.iter().all(|option| option.matches('=').count() == 1) && names.len() == options.len();
+    if !is_sound || !matches!(kind, "simple" | "jwt" | "") {
         return Err(Invalid::AuthToken);
     }
     if kind == "simple" {

@@ -147,7 +147,7 @@ impl Settings {
         }
     }
 
-    /// The feature gates.
+    /// The feature gates that were set.
     #[must_use]
     pub fn gates(&self) -> &BTreeMap<&'static str, bool> {
         match self.value("feature-gates") {

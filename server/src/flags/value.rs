@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 
 use detcd_io::boot::url::{self, Url};
 
-use super::table::{FLAGS, Flag, GATES, Kind};
+use super::gates::GATES;
+use super::table::{FLAGS, Flag, Kind};
 
 /// The value of a flag.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -26,7 +27,7 @@ pub enum Value {
     Urls(Vec<Url>),
     /// Texts.
     Texts(Vec<String>),
-    /// Every feature gate.
+    /// Feature gates that were set.
     Gates(BTreeMap<&'static str, bool>),
 }
 
@@ -37,7 +38,7 @@ impl Value {
         match flag.kind {
             Kind::Urls if flag.default.is_empty() => Self::Urls(Vec::new()),
             Kind::Texts | Kind::UniqueTexts if flag.default.is_empty() => Self::Texts(Vec::new()),
-            Kind::Gates => Self::Gates(GATES.iter().copied().collect()),
+            Kind::Gates => Self::Gates(BTreeMap::new()),
             _ => Self::parse(flag, flag.default, &Self::Bool(false)).expect("defaults in the table are valid"),
         }
     }
@@ -147,7 +148,7 @@ pub(super) fn parse_whole(text: &str) -> Result<i128, &'static str> {
 fn parse_gates(text: &str, before: &Value) -> Result<BTreeMap<&'static str, bool>, String> {
     let mut gates = match before {
         Value::Gates(gates) => gates.clone(),
-        _ => GATES.iter().copied().collect(),
+        _ => BTreeMap::new(),
     };
     for part in text.split(',').filter(|part| !part.is_empty()) {
         let (name, value) = part.split_once('=').unwrap_or((part, ""));
@@ -160,10 +161,10 @@ fn parse_gates(text: &str, before: &Value) -> Result<BTreeMap<&'static str, bool
                 "invalid value of {name}={value}, err: strconv.ParseBool: parsing {value:?}: invalid syntax"
             ));
         };
-        let Some((known, _)) = GATES.iter().find(|(known, _)| *known == name) else {
+        let Some(known) = GATES.iter().find(|known| known.name == name) else {
             return Err(format!("unrecognized feature gate: {name}"));
         };
-        gates.insert(known, on);
+        gates.insert(known.name, on);
     }
     Ok(gates)
 }
@@ -328,7 +329,7 @@ mod tests {
         let Value::Gates(both) = Value::parse(flag, " CompactHashCheck = 1 ,", &first).unwrap() else {
             panic!("gates stay gates");
         };
-        assert!(both["LeaseCheckpoint"] && both["CompactHashCheck"] && !both["AllAlpha"]);
+        assert_eq!(both, BTreeMap::from([("LeaseCheckpoint", true), ("CompactHashCheck", true)]));
         let refused = [
             ("X=true", "unrecognized feature gate: X"),
             ("AllAlpha", "missing bool value for AllAlpha"),

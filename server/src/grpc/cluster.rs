@@ -1,5 +1,6 @@
 //! The Cluster service: decode, ask, encode.
 
+use detcd_core::apply::permit::Action;
 use detcd_core::ids::MemberId;
 use detcd_core::membership;
 use detcd_io::store::backend::Backend;
@@ -45,10 +46,11 @@ impl<B: Backend> Cluster for ClusterService<B> {
         &self,
         request: Request<pb::MemberListRequest>,
     ) -> Result<Response<pb::MemberListResponse>, Status> {
-        self.member.check_metadata(request.metadata())?;
+        let caller = self.member.check_metadata(&request)?;
         if request.get_ref().linearizable {
             self.member.read_barrier().await?;
         }
+        let _known = self.member.permit(&caller, Action::BeKnown).await?;
         let members = self.member.store().membership().iter().map(member).collect();
         respond(pb::MemberListResponse { header: self.header(), members })
     }
@@ -57,9 +59,9 @@ impl<B: Backend> Cluster for ClusterService<B> {
         &self,
         request: Request<pb::MemberAddRequest>,
     ) -> Result<Response<pb::MemberAddResponse>, Status> {
-        self.member.check_metadata(request.metadata())?;
+        let caller = self.member.check_metadata(&request)?;
         let pb::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
-        let (added, members) = self.member.add_member(&peer_ur_ls, is_learner).await?;
+        let (added, members) = self.member.add_member(caller, &peer_ur_ls, is_learner).await?;
         let members = members.iter().map(member).collect();
         respond(pb::MemberAddResponse { header: self.header(), member: Some(member(&added)), members })
     }
@@ -68,8 +70,9 @@ impl<B: Backend> Cluster for ClusterService<B> {
         &self,
         request: Request<pb::MemberRemoveRequest>,
     ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
-        self.member.check_metadata(request.metadata())?;
-        let members = self.member.remove_member(MemberId(request.get_ref().id)).await?;
+        let caller = self.member.check_metadata(&request)?;
+        let by = self.member.administrator(caller).await?;
+        let members = self.member.remove_member(&by, MemberId(request.get_ref().id)).await?;
         respond(pb::MemberRemoveResponse { header: self.header(), members: members.iter().map(member).collect() })
     }
 
@@ -77,9 +80,10 @@ impl<B: Backend> Cluster for ClusterService<B> {
         &self,
         request: Request<pb::MemberUpdateRequest>,
     ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
-        self.member.check_metadata(request.metadata())?;
+        let caller = self.member.check_metadata(&request)?;
+        let by = self.member.administrator(caller).await?;
         let pb::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
-        let members = self.member.update_member(MemberId(id), &peer_ur_ls).await?;
+        let members = self.member.update_member(&by, MemberId(id), &peer_ur_ls).await?;
         respond(pb::MemberUpdateResponse { header: self.header(), members: members.iter().map(member).collect() })
     }
 
@@ -87,8 +91,9 @@ impl<B: Backend> Cluster for ClusterService<B> {
         &self,
         request: Request<pb::MemberPromoteRequest>,
     ) -> Result<Response<pb::MemberPromoteResponse>, Status> {
-        self.member.check_metadata(request.metadata())?;
-        let members = self.member.promote_member(MemberId(request.get_ref().id)).await?;
+        let caller = self.member.check_metadata(&request)?;
+        let by = self.member.administrator(caller).await?;
+        let members = self.member.promote_member(&by, MemberId(request.get_ref().id)).await?;
         respond(pb::MemberPromoteResponse { header: self.header(), members: members.iter().map(member).collect() })
     }
 }

@@ -1,4 +1,4 @@
-//! The standard gRPC health service: this server as a whole, named by the empty string, serves.
+//! The standard gRPC health service: this server as a whole, named by the empty string, serves, unless it steps aside to defragment its store (`StopGRPCServiceOnDefrag`).
 //!
 //! As in etcd its requests pass the checks that all others do, so a learner answers none of them: whoever asks before it sends clients there is right to stay away.
 
@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status};
 
 use crate::context::{ServerContext, respond};
 
-/// The service over a member. It is reachable only while clients are served, so that whoever gets an answer gets the same one.
+/// The service over a member. It is reachable only while clients are served.
 pub struct HealthService<B> {
     member: ServerContext<B>,
 }
@@ -27,6 +27,11 @@ impl<B: Backend> HealthService<B> {
     }
 }
 
+/// What it says while there are so many reasons for clients to go elsewhere.
+const fn status(reasons: usize) -> ServingStatus {
+    if reasons == 0 { ServingStatus::Serving } else { ServingStatus::NotServing }
+}
+
 fn response(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse { status: status.into() }
 }
@@ -34,29 +39,42 @@ fn response(status: ServingStatus) -> HealthCheckResponse {
 #[tonic::async_trait]
 impl<B: Backend> Health for HealthService<B> {
     async fn check(&self, request: Request<HealthCheckRequest>) -> Result<Response<HealthCheckResponse>, Status> {
-        self.member.check_metadata(request.metadata())?;
+        drop(self.member.check_metadata(&request)?);
         if request.get_ref().service.is_empty() {
-            return respond(response(ServingStatus::Serving));
+            return respond(response(status(*self.member.maintenance().aside.borrow())));
         }
         Err(Status::not_found("unknown service"))
     }
 
     async fn list(&self, request: Request<HealthListRequest>) -> Result<Response<HealthListResponse>, Status> {
-        self.member.check_metadata(request.metadata())?;
-        let statuses = HashMap::from([(String::new(), response(ServingStatus::Serving))]);
+        drop(self.member.check_metadata(&request)?);
+        let status = status(*self.member.maintenance().aside.borrow());
+        let statuses = HashMap::from([(String::new(), response(status))]);
         respond(HealthListResponse { statuses })
     }
 
     type WatchStream = ReceiverStream<Result<HealthCheckResponse, Status>>;
 
     async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        self.member.check_metadata(request.metadata())?;
-        let status =
-            if request.get_ref().service.is_empty() { ServingStatus::Serving } else { ServingStatus::ServiceUnknown };
+        drop(self.member.check_metadata(&request)?);
         let (updates, stream) = mpsc::channel(1);
-        updates.try_send(Ok(response(status))).expect("an empty queue has room");
-        // The status never changes: the stream stays open until its client or the server goes.
-        tokio::spawn(async move { updates.closed().await });
+        let mut aside = self.member.maintenance().aside.subscribe();
+        let is_known = request.get_ref().service.is_empty();
+        tokio::spawn(async move {
+            let mut told = None;
+            loop {
+                let now = if is_known { status(*aside.borrow_and_update()) } else { ServingStatus::ServiceUnknown };
+                if told != Some(now) && updates.send(Ok(response(now))).await.is_err() {
+                    return;
+                }
+                told = Some(now);
+                // The stream stays open until its client or the server goes.
+                tokio::select! {
+                    () = updates.closed() => return,
+                    Ok(()) = aside.changed() => {}
+                }
+            }
+        });
         respond(ReceiverStream::new(stream))
     }
 }

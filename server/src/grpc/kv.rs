@@ -1,5 +1,6 @@
 //! The KV service: decode, ask, encode.
 
+use detcd_core::apply::permit::Action;
 use detcd_core::apply::{ApplyRun, Step};
 use detcd_core::command::TxnRequest;
 use detcd_core::mvcc::{Progress, ReadPoint, StreamRead, validate};
@@ -8,6 +9,7 @@ use detcd_io::clock::Instant;
 use detcd_io::codec::entry::Field;
 use detcd_io::codec::request;
 use detcd_io::limits;
+use detcd_io::mutants::mutated;
 use detcd_io::stats::add;
 use detcd_io::stats::ops::Operations;
 use detcd_io::store::backend::Backend;
@@ -19,8 +21,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::stream_chunk::ChunkSize;
+use crate::auth::{Caller, Permit};
 use crate::context::{ServerContext, respond};
-use crate::mutants::mutated;
 use crate::quota::Cost;
 use crate::respond::chunked_range::{AcceptsChunks, ChunkedRange};
 use crate::respond::reply::{ReplyBuilder, key_value, range_response};
@@ -46,13 +48,67 @@ impl<B: Backend> KvService<B> {
     }
 
     /// Takes a request through the log and picks the reply, with what keeps the rows that it names.
-    async fn apply(&self, field: Field, message: &impl prost::Message) -> Result<(Reply, Option<Pin>), Status> {
-        let answer = self.member.propose(field, message).await?;
+    async fn apply(
+        &self,
+        caller: &Caller,
+        field: Field,
+        message: &impl prost::Message,
+    ) -> Result<(Reply, Option<Pin>), Status> {
+        let answer = self.member.propose(caller, field, message).await?;
         Ok((answer.reply.map_err(refuse)?, answer.pin))
     }
 
+    /// Deletes keys for `caller`.
+    pub(super) async fn delete_range_of(
+        &self,
+        caller: &Caller,
+        request: pb::DeleteRangeRequest,
+    ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
+        validate::delete_range(&request::delete_range(request.clone())).map_err(refuse)?;
+        let (reply, _pin) = self.apply(caller, Field::DeleteRange, &request).await?;
+        let Reply::DeleteRange(reply) = reply else { unreachable!("a delete is answered by one, not by {reply:?}") };
+        let mut replier = ReplyBuilder::new(&self.member);
+        let mut response = replier.delete_range(&reply).await?;
+        response.header = Some(self.member.header(reply.revision));
+        Ok(replier.respond(response))
+    }
+
+    /// Runs a transaction for `caller`.
+    pub(super) async fn txn_of(
+        &self,
+        caller: &Caller,
+        request: pb::TxnRequest,
+    ) -> Result<Response<pb::TxnResponse>, Status> {
+        let checked = request::txn(request.clone());
+        let cost = self.member.cost_of_txn(&checked);
+        self.member.check_quota(cost).await?;
+        match validate::txn(&checked, self.member.limits().txn_ops_max) {
+            Err(Rejected::DuplicateKey) if mutated!(DuplicateKeysTaken) => {}
+            checked => checked.map_err(refuse)?,
+        }
+        let (reply, _pin) = if checked.is_read_only() {
+            let asked = Instant::now();
+            self.barrier(checked.is_serializable()).await?;
+            let began = Instant::now();
+            let read = self.read_only(caller, checked).await;
+            self.member.counters().read_txns.observe(read.is_ok(), began.elapsed());
+            self.member.store().stats().slow.look_at(asked.elapsed(), || "read-only txn".to_owned());
+            read?
+        } else {
+            let (reply, pin) = self.apply(caller, Field::Txn, &request).await?;
+            let Reply::Txn(reply) = reply else { unreachable!("a transaction is answered by one, not by {reply:?}") };
+            self.member.recheck_quota(cost).await?;
+            (reply, pin)
+        };
+        let mut replier = ReplyBuilder::new(&self.member);
+        let mut response = replier.txn(&reply).await?;
+        response.header = Some(self.member.header(reply.revision));
+        Ok(replier.respond(response))
+    }
+
     /// Runs a transaction that writes nothing on this member's own state.
-    async fn read_only(&self, request: TxnRequest) -> Result<(TxnReply, Option<Pin>), Status> {
+    async fn read_only(&self, caller: &Caller, request: TxnRequest) -> Result<(TxnReply, Option<Pin>), Status> {
+        let permit = self.member.permit(caller, Action::ReadTxn(&request)).await?;
         let view = self.member.store().view();
         let mut application = ApplyRun::begin_read(request);
         loop {
@@ -66,6 +122,7 @@ impl<B: Backend> KvService<B> {
                             if Operations::of_txn(&reply).sum() > 1 {
                                 add(&self.member.store().stats().txns, 1);
                             }
+                            self.member.recheck(&permit)?;
                             Ok((reply, Some(view.pin())))
                         }
                         other => unreachable!("a transaction is answered by one, not by {other:?}"),
@@ -84,15 +141,15 @@ fn refuse(why: Rejected) -> Status {
 #[tonic::async_trait]
 impl<B: Backend> Kv for KvService<B> {
     async fn range(&self, request: Request<pb::RangeRequest>) -> Result<Response<pb::RangeResponse>, Status> {
-        if request.get_ref().serializable {
-            self.member.check_metadata_at_any(request.metadata())?;
+        let caller = if request.get_ref().serializable {
+            self.member.check_metadata_at_any(&request)?
         } else {
-            self.member.check_metadata(request.metadata())?;
-        }
+            self.member.check_metadata(&request)?
+        };
         let takes_pieces = request.extensions().get::<AcceptsChunks>().is_some();
         let request = request::range(request.into_inner());
         validate::range(&request).map_err(refuse)?;
-        let (reply, replier) = self.member.range(&request).await?;
+        let (reply, replier) = self.member.range(&caller, &request).await?;
         let mut response = range_response(reply);
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         response.header = Some(self.member.header(revision));
@@ -110,16 +167,17 @@ impl<B: Backend> Kv for KvService<B> {
         &self,
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
-        self.member.check_metadata(request.metadata())?;
+        let caller = self.member.check_metadata(&request)?;
         let request = request::range(request.into_inner());
         validate::range_stream(&request).map_err(refuse)?;
         self.barrier(request.serializable).await?;
+        let permit = self.member.permit(&caller, Action::Range(&request)).await?;
         let view = self.member.store().view();
         let read = StreamRead::new(&request, &ReadPoint::now(&view)).map_err(refuse)?;
         let (chunks, stream) = mpsc::channel(STREAM_CHUNKS_MAX);
         let member = self.member.clone();
         tokio::spawn(async move {
-            if let Err(status) = stream_range(&member, read, &chunks).await {
+            if let Err(status) = stream_range(&member, &permit, read, &chunks).await {
                 // The client may be gone, too.
                 let _ = chunks.send(Err(status)).await;
             }
@@ -128,13 +186,13 @@ impl<B: Backend> Kv for KvService<B> {
     }
 
     async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
-        self.member.check_metadata(request.metadata())?;
+        let caller = self.member.check_metadata(&request)?;
         let request = request.into_inner();
         let checked = request::put(request.clone());
         let cost = Cost::of_put(&checked);
         self.member.check_quota(cost).await?;
         validate::put(&checked).map_err(refuse)?;
-        let (reply, _pin) = self.apply(Field::Put, &request).await?;
+        let (reply, _pin) = self.apply(&caller, Field::Put, &request).await?;
         let Reply::Put(reply) = reply else { unreachable!("a put is answered by a put, not by {reply:?}") };
         self.member.recheck_quota(cost).await?;
         let mut response = ReplyBuilder::new(&self.member).put(&reply)?;
@@ -146,58 +204,27 @@ impl<B: Backend> Kv for KvService<B> {
         &self,
         request: Request<pb::DeleteRangeRequest>,
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
-        self.member.check_metadata(request.metadata())?;
-        let request = request.into_inner();
-        validate::delete_range(&request::delete_range(request.clone())).map_err(refuse)?;
-        let (reply, _pin) = self.apply(Field::DeleteRange, &request).await?;
-        let Reply::DeleteRange(reply) = reply else { unreachable!("a delete is answered by one, not by {reply:?}") };
-        let mut replier = ReplyBuilder::new(&self.member);
-        let mut response = replier.delete_range(&reply).await?;
-        response.header = Some(self.member.header(reply.revision));
-        Ok(replier.respond(response))
+        let caller = self.member.check_metadata(&request)?;
+        self.delete_range_of(&caller, request.into_inner()).await
     }
 
     async fn txn(&self, request: Request<pb::TxnRequest>) -> Result<Response<pb::TxnResponse>, Status> {
-        self.member.check_metadata(request.metadata())?;
-        let request = request.into_inner();
-        let checked = request::txn(request.clone());
-        let cost = self.member.cost_of_txn(&checked);
-        self.member.check_quota(cost).await?;
-        match validate::txn(&checked, self.member.limits().txn_ops_max) {
-            Err(Rejected::DuplicateKey) if mutated!(self.member.limits(), DuplicateKeysTaken) => {}
-            checked => checked.map_err(refuse)?,
-        }
-        let (reply, _pin) = if checked.is_read_only() {
-            let asked = Instant::now();
-            self.barrier(checked.is_serializable()).await?;
-            let began = Instant::now();
-            let read = self.read_only(checked).await;
-            self.member.counts().read_txns.observe(read.is_ok(), began.elapsed());
-            self.member.store().stats().slow.look_at(asked.elapsed(), || "read-only txn".to_owned());
-            read?
-        } else {
-            let (reply, pin) = self.apply(Field::Txn, &request).await?;
-            let Reply::Txn(reply) = reply else { unreachable!("a transaction is answered by one, not by {reply:?}") };
-            self.member.recheck_quota(cost).await?;
-            (reply, pin)
-        };
-        let mut replier = ReplyBuilder::new(&self.member);
-        let mut response = replier.txn(&reply).await?;
-        response.header = Some(self.member.header(reply.revision));
-        Ok(replier.respond(response))
+        let caller = self.member.check_metadata(&request)?;
+        self.txn_of(&caller, request.into_inner()).await
     }
 
     async fn compact(
         &self,
         request: Request<pb::CompactionRequest>,
     ) -> Result<Response<pb::CompactionResponse>, Status> {
-        self.member.check_metadata(request.metadata())?;
+        let caller = self.member.check_metadata(&request)?;
         let request = request.into_inner();
-        let answer = self.member.propose(Field::Compaction, &request).await?;
+        let administrator = self.member.administrator(caller).await?;
+        let answer = self.member.propose(administrator.caller(), Field::Compaction, &request).await?;
         // One that comes too late waits as well: its caller wants the rows to be gone.
         if request.physical && matches!(answer.reply, Ok(_) | Err(Rejected::Compacted)) {
             self.member.store().compactions_done().await;
-            let flushed = self.member.asker().flush().await;
+            let flushed = self.member.driver().flush().await;
             flushed.map_err(|why| status::status(status::unanswered(why)))?;
         }
         answer.reply.map_err(refuse)?;
@@ -208,6 +235,7 @@ impl<B: Backend> Kv for KvService<B> {
 /// Sends a range in chunks of bounded size. Waits for its client between chunks, holding no lock and no transaction.
 async fn stream_range<B: Backend>(
     member: &ServerContext<B>,
+    permit: &Permit,
     mut read: StreamRead,
     chunks: &mpsc::Sender<Result<pb::RangeStreamResponse, Status>>,
 ) -> Result<(), Status> {
@@ -221,6 +249,7 @@ async fn stream_range<B: Backend>(
             Progress::More => tokio::task::yield_now().await,
             Progress::Rejected(why) => return Err(refuse(why)),
             Progress::Done(chunk) => {
+                member.recheck(permit)?;
                 let is_last = chunk.end.is_some();
                 add(&stats.ranges, 1);
                 stats.range.observe(true, began.elapsed());

@@ -1,5 +1,6 @@
 //! The Lease service: decode, ask, encode.
 
+use detcd_core::apply::permit::Action;
 use detcd_core::ids::LeaseId;
 use detcd_core::reply::Reply;
 use detcd_io::codec::entry::Field;
@@ -10,6 +11,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::auth::Caller;
 use crate::context::{ServerContext, respond};
 use crate::lease::LeaseSeen;
 use crate::quota::Cost;
@@ -30,9 +32,28 @@ impl<B: Backend> LeaseService<B> {
         Self { member }
     }
 
-    async fn apply(&self, field: Field, message: &impl prost::Message) -> Result<Reply, Status> {
-        let answer = self.member.propose(field, message).await?;
+    /// Takes a request through the log, for somebody who has a name.
+    async fn apply(&self, caller: &Caller, field: Field, message: &impl prost::Message) -> Result<Reply, Status> {
+        let _known = self.member.permit(caller, Action::BeKnown).await?;
+        let answer = self.member.propose(caller, field, message).await?;
         answer.reply.map_err(|why| status::status(status::rejected(why)))
+    }
+
+    /// Grants a lease to `caller`.
+    pub(super) async fn grant(
+        &self,
+        caller: &Caller,
+        mut request: pb::LeaseGrantRequest,
+    ) -> Result<pb::LeaseGrantResponse, Status> {
+        self.member.check_quota(Cost::LEASE).await?;
+        if request.id == 0 {
+            request.id = self.fresh_id();
+        }
+        let reply = self.apply(caller, Field::LeaseGrant, &request).await?;
+        let Reply::LeaseGrant(granted) = reply else { unreachable!("a grant is answered by one, not by {reply:?}") };
+        self.member.recheck_quota(Cost::LEASE).await?;
+        let header = self.header();
+        Ok(pb::LeaseGrantResponse { header, id: granted.id.0, ttl: granted.ttl, error: String::new() })
     }
 
     /// A header with the present revision.
@@ -43,7 +64,7 @@ impl<B: Backend> LeaseService<B> {
     /// An id that nobody has asked for: positive, from the generator of request ids.
     fn fresh_id(&self) -> i64 {
         loop {
-            let id = (self.member.asker().ticket().0 & (u64::MAX >> 1)).cast_signed();
+            let id = (self.member.driver().ticket().0 & (u64::MAX >> 1)).cast_signed();
             if id != 0 {
                 return id;
             }
@@ -61,25 +82,16 @@ impl<B: Backend> Lease for LeaseService<B> {
         &self,
         request: Request<pb::LeaseGrantRequest>,
     ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
-        self.member.check_metadata(request.metadata())?;
-        self.member.check_quota(Cost::LEASE).await?;
-        let mut request = request.into_inner();
-        if request.id == 0 {
-            request.id = self.fresh_id();
-        }
-        let reply = self.apply(Field::LeaseGrant, &request).await?;
-        let Reply::LeaseGrant(granted) = reply else { unreachable!("a grant is answered by one, not by {reply:?}") };
-        self.member.recheck_quota(Cost::LEASE).await?;
-        let header = self.header();
-        respond(pb::LeaseGrantResponse { header, id: granted.id.0, ttl: granted.ttl, error: String::new() })
+        let caller = self.member.check_metadata(&request)?;
+        respond(self.grant(&caller, request.into_inner()).await?)
     }
 
     async fn lease_revoke(
         &self,
         request: Request<pb::LeaseRevokeRequest>,
     ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
-        self.member.check_metadata(request.metadata())?;
-        self.apply(Field::LeaseRevoke, request.get_ref()).await?;
+        let caller = self.member.check_metadata(&request)?;
+        self.apply(&caller, Field::LeaseRevoke, request.get_ref()).await?;
         respond(pb::LeaseRevokeResponse { header: self.header() })
     }
 
@@ -89,12 +101,12 @@ impl<B: Backend> Lease for LeaseService<B> {
         &self,
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        self.member.check_metadata(request.metadata())?;
+        let caller = self.member.check_metadata(&request)?;
         let (answers, stream) = mpsc::channel(KEEP_ALIVES_MAX);
         let member = self.member.clone();
         let requests = request.into_inner();
         tokio::spawn(async move {
-            if let Err(status) = keep_alive(&member, requests, &answers).await {
+            if let Err(status) = keep_alive(&member, &caller, requests, &answers).await {
                 // The client may be gone, too.
                 let _ = answers.send(Err(status)).await;
             }
@@ -106,9 +118,9 @@ impl<B: Backend> Lease for LeaseService<B> {
         &self,
         request: Request<pb::LeaseTimeToLiveRequest>,
     ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
-        self.member.check_metadata(request.metadata())?;
+        let caller = self.member.check_metadata(&request)?;
         let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
-        let seen = self.member.look_at_lease(LeaseId(id), keys).await?;
+        let seen = self.member.look_at_lease(&caller, LeaseId(id), keys).await?;
         let response = pb::LeaseTimeToLiveResponse { header: self.header(), id, ..Default::default() };
         respond(match seen {
             None => pb::LeaseTimeToLiveResponse { ttl: -1, ..response },
@@ -122,8 +134,9 @@ impl<B: Backend> Lease for LeaseService<B> {
         &self,
         request: Request<pb::LeaseLeasesRequest>,
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
-        self.member.check_metadata(request.metadata())?;
-        let leases = self.member.store().leases().into_iter().map(|id| pb::LeaseStatus { id: id.0 }).collect();
+        let caller = self.member.check_metadata(&request)?;
+        let leases =
+            self.member.list_leases(&caller).await?.into_iter().map(|id| pb::LeaseStatus { id: id.0 }).collect();
         respond(pb::LeaseLeasesResponse { header: self.header(), leases })
     }
 }
@@ -131,12 +144,13 @@ impl<B: Backend> Lease for LeaseService<B> {
 /// Answers each request of a stream, in order, until the client ends it. The header is from before the renewal, as in etcd.
 async fn keep_alive<B: Backend>(
     member: &ServerContext<B>,
+    caller: &Caller,
     mut requests: Streaming<pb::LeaseKeepAliveRequest>,
     answers: &mpsc::Sender<Result<pb::LeaseKeepAliveResponse, Status>>,
 ) -> Result<(), Status> {
     while let Some(pb::LeaseKeepAliveRequest { id }) = requests.message().await? {
         let header = header(member);
-        let ttl = member.renew_lease(LeaseId(id)).await?;
+        let ttl = member.renew_lease(caller, LeaseId(id)).await?;
         if answers.send(Ok(pb::LeaseKeepAliveResponse { header, id, ttl })).await.is_err() {
             return Ok(());
         }

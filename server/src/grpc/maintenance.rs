@@ -1,15 +1,17 @@
 //! The Maintenance service: status, hashes, alarms, defragmentation, snapshots, leadership and downgrades.
 
 use detcd_core::alarm::{Alarm, Alarms};
-use detcd_core::command::AlarmAction;
+use detcd_core::apply::permit::Action;
+use detcd_core::command::{AlarmAction, AlarmKind};
 use detcd_core::ids::MemberId;
 use detcd_core::membership::Membership;
 use detcd_core::reply::Reply;
 use detcd_io::clock::Instant;
 use detcd_io::codec::entry::Field;
 use detcd_io::limits;
+use detcd_io::mutants::mutated;
 use detcd_io::store::backend::Backend;
-use detcd_io::store::hash::{HashAll, HashKeys, Hashed, KeysHash};
+use detcd_io::store::hash::HashAll;
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::etcdserverpb::maintenance_server::Maintenance;
 use tokio::sync::mpsc;
@@ -17,8 +19,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::snapshot;
+use crate::auth::Administrator;
 use crate::context::{ServerContext, VERSION, respond};
-use crate::mutants::mutated;
+use crate::corruption::hashes::{NotHashed, hash_keys};
 use crate::status::{self, Refused};
 
 /// Pieces of a snapshot that wait for their client.
@@ -38,19 +41,31 @@ impl<B: Backend> MaintenanceService<B> {
 }
 
 impl<B: Backend> MaintenanceService<B> {
-    async fn hash_keys(&self, asked: i64) -> Result<KeysHash, Status> {
-        let begin = || {
-            let hashing = HashKeys::new(self.member.store(), asked);
-            hashing.map_err(|why| status::status(status::rejected(why)))
-        };
-        let mut hashing = begin()?;
-        loop {
-            match hashing.advance(limits::READ_KEYS_PER_TURN).map_err(|fault| self.member.fail(fault))? {
-                Hashed::Done(hashed) => return Ok(hashed),
-                Hashed::More => tokio::task::yield_now().await,
-                Hashed::Overtaken => hashing = begin()?,
+    /// The hash of all keys at a revision, or now.
+    ///
+    /// # Errors
+    /// The revision is not there, or the machine failed.
+    pub async fn hash_of_keys(&self, _: &Administrator, asked: i64) -> Result<pb::HashKvResponse, Status> {
+        let store = self.member.store();
+        let hashed = match store.compaction_hash(asked) {
+            Some(hashed) => hashed,
+            None => {
+                let began = Instant::now();
+                let hashed = hash_keys(store, asked).await.map_err(|why| match why {
+                    NotHashed::Rejected(why) => status::status(status::rejected(why)),
+                    NotHashed::Fault(fault) => self.member.fail(fault),
+                })?;
+                self.member.counters().key_hashes.observe(began.elapsed());
+                hashed
             }
-        }
+        };
+        let is_apart = asked == 0 && mutated!(HashAndRevisionApart);
+        Ok(pb::HashKvResponse {
+            header: Some(self.member.header(store.current())),
+            hash: hashed.hash,
+            compact_revision: hashed.compacted,
+            hash_revision: if is_apart { store.current() } else { hashed.revision },
+        })
     }
 }
 
@@ -79,11 +94,22 @@ fn errors(leaderless: bool, alarms: &Alarms) -> Vec<String> {
     errors
 }
 
+impl<B: Backend> MaintenanceService<B> {
+    /// The raised alarms, by a read: the log, through which they are asked for otherwise, takes nothing more on a full disk.
+    async fn alarms(&self, request: &pb::AlarmRequest) -> Result<Response<pb::AlarmResponse>, Status> {
+        self.member.read_barrier().await?;
+        let store = self.member.store();
+        let alarms = store.alarms().of_kind(AlarmKind::from_number(request.alarm)).map(alarm_member).collect();
+        respond(pb::AlarmResponse { header: Some(self.member.header(store.current())), alarms })
+    }
+}
+
 #[tonic::async_trait]
 impl<B: Backend> Maintenance for MaintenanceService<B> {
     async fn status(&self, request: Request<pb::StatusRequest>) -> Result<Response<pb::StatusResponse>, Status> {
-        self.member.check_metadata_at_any(request.metadata())?;
-        let (store, gauges) = (self.member.store(), self.member.asker().gauges());
+        let caller = self.member.check_metadata_at_any(&request)?;
+        let _known = self.member.permit(&caller, Action::BeKnown).await?;
+        let (store, gauges) = (self.member.store(), self.member.driver().gauges());
         let size = store.size();
         let leader = gauges.leader();
         respond(pb::StatusResponse {
@@ -104,29 +130,14 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
     }
 
     async fn hash_kv(&self, request: Request<pb::HashKvRequest>) -> Result<Response<pb::HashKvResponse>, Status> {
-        self.member.check_metadata(request.metadata())?;
-        let store = self.member.store();
-        let asked = request.get_ref().revision;
-        let hashed = match store.compaction_hash(asked) {
-            Some(hashed) => hashed,
-            None => {
-                let began = Instant::now();
-                let hashed = self.hash_keys(asked).await?;
-                self.member.counts().key_hashes.observe(began.elapsed());
-                hashed
-            }
-        };
-        let is_apart = asked == 0 && mutated!(self.member.limits(), HashAndRevisionApart);
-        respond(pb::HashKvResponse {
-            header: Some(self.member.header(store.current())),
-            hash: hashed.hash,
-            compact_revision: hashed.compacted,
-            hash_revision: if is_apart { store.current() } else { hashed.revision },
-        })
+        let caller = self.member.check_metadata(&request)?;
+        let by = self.member.administrator(caller).await?;
+        respond(self.hash_of_keys(&by, request.get_ref().revision).await?)
     }
 
     async fn hash(&self, request: Request<pb::HashRequest>) -> Result<Response<pb::HashResponse>, Status> {
-        self.member.check_metadata(request.metadata())?;
+        let caller = self.member.check_metadata(&request)?;
+        let _by = self.member.administrator(caller).await?;
         let store = self.member.store();
         let began = Instant::now();
         let mut hashing = HashAll::new(store);
@@ -136,18 +147,24 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
                 None => tokio::task::yield_now().await,
             }
         };
-        self.member.counts().hashes.observe(began.elapsed());
+        self.member.counters().hashes.observe(began.elapsed());
         respond(pb::HashResponse { header: Some(self.member.header(store.current())), hash })
     }
 
     async fn alarm(&self, request: Request<pb::AlarmRequest>) -> Result<Response<pb::AlarmResponse>, Status> {
-        self.member.check_metadata(request.metadata())?;
+        let caller = self.member.check_metadata(&request)?;
         let request = request.into_inner();
+        let is_question = AlarmAction::from_number(request.action) == AlarmAction::Get;
+        let action = if is_question { Action::BeKnown } else { Action::Administer };
+        let _permit = self.member.permit(&caller, action).await?;
         // etcd proposes any number and then panics.
         if let AlarmAction::Unknown(number) = AlarmAction::from_number(request.action) {
             return Err(Status::invalid_argument(format!("etcdserver: unknown alarm action {number}")));
         }
-        let answer = self.member.propose(Field::Alarm, &request).await?;
+        if is_question && self.member.driver().gauges().no_room() {
+            return self.alarms(&request).await;
+        }
+        let answer = self.member.propose(&caller, Field::Alarm, &request).await?;
         let reply = answer.reply.map_err(|why| status::status(status::rejected(why)))?;
         let Reply::Alarms(alarms) = reply else {
             unreachable!("an alarm request is answered by one, not by {reply:?}")
@@ -160,8 +177,16 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         &self,
         request: Request<pb::DefragmentRequest>,
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
-        self.member.check_metadata(request.metadata())?;
-        match self.member.upkeep().defragment().await {
+        let caller = self.member.check_metadata(&request)?;
+        let by = self.member.administrator(caller).await?;
+        let maintenance = self.member.maintenance().clone();
+        let aside = self.member.limits().steps_aside_to_defragment.then(|| maintenance.step_aside());
+        // A task of its own: it goes on when its client gives up.
+        let defragmenting = tokio::spawn(async move {
+            let _aside = aside;
+            maintenance.defragment(&by).await
+        });
+        match defragmenting.await.expect("a panic ends the process") {
             Some(Ok(())) => respond(pb::DefragmentResponse { header: None }),
             Some(Err(cause)) => Err(Status::unknown(cause)),
             None => Err(Refused::Stopped.into()),
@@ -171,21 +196,22 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
     type SnapshotStream = ReceiverStream<Result<pb::SnapshotResponse, Status>>;
 
     async fn snapshot(&self, request: Request<pb::SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
-        self.member.check_metadata_at_any(request.metadata())?;
+        let caller = self.member.check_metadata_at_any(&request)?;
+        let by = self.member.administrator(caller).await?;
         let member = self.member.clone();
         let (pieces, stream) = mpsc::channel(PIECES_MAX);
         tokio::spawn(async move {
             let version = member.store().storage_version().map_or(String::new(), |version| version.to_string());
             let began = Instant::now();
             let copied = tokio::select! {
-                copied = snapshot::copy(&member) => copied,
+                copied = snapshot::copy(&member, &by) => copied,
                 // A client that left while it waited needs no copy.
                 () = pieces.closed() => return,
             };
             match copied {
                 Ok(copied) => {
                     snapshot::send(copied, version, pieces).await;
-                    member.counts().snapshots.observe(began.elapsed());
+                    member.counters().snapshots.observe(began.elapsed());
                 }
                 Err(status) => drop(pieces.send(Err(status)).await),
             }
@@ -197,8 +223,9 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         &self,
         request: Request<pb::MoveLeaderRequest>,
     ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
-        self.member.check_metadata(request.metadata())?;
-        self.member.move_leader(MemberId(request.get_ref().target_id)).await?;
+        let caller = self.member.check_metadata(&request)?;
+        let by = self.member.administrator(caller).await?;
+        self.member.move_leader(&by, MemberId(request.get_ref().target_id)).await?;
         // etcd leaves it out here.
         respond(pb::MoveLeaderResponse { header: None })
     }
@@ -207,12 +234,15 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         &self,
         request: Request<pb::DowngradeRequest>,
     ) -> Result<Response<pb::DowngradeResponse>, Status> {
-        self.member.check_metadata(request.metadata())?;
+        let caller = self.member.check_metadata(&request)?;
+        let by = self.member.administrator(caller).await?;
         let pb::DowngradeRequest { action, version } = request.get_ref();
         let version = match pb::downgrade_request::DowngradeAction::try_from(*action) {
-            Ok(pb::downgrade_request::DowngradeAction::Validate) => self.member.validate_downgrade(version).await?,
-            Ok(pb::downgrade_request::DowngradeAction::Enable) => self.member.enable_downgrade(version).await?,
-            Ok(pb::downgrade_request::DowngradeAction::Cancel) => self.member.cancel_downgrade().await,
+            Ok(pb::downgrade_request::DowngradeAction::Validate) => {
+                self.member.validate_downgrade(&by, version).await?
+            }
+            Ok(pb::downgrade_request::DowngradeAction::Enable) => self.member.enable_downgrade(&by, version).await?,
+            Ok(pb::downgrade_request::DowngradeAction::Cancel) => self.member.cancel_downgrade(&by).await,
             Err(_) => return Err(Refused::UnknownMethod.into()),
         };
         respond(pb::DowngradeResponse { header: Some(self.member.header(self.member.store().current())), version })

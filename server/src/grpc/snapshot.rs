@@ -12,6 +12,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::sync::mpsc;
 use tonic::Status;
 
+use crate::auth::Administrator;
 use crate::context::ServerContext;
 use crate::status::{self, Refused};
 
@@ -30,14 +31,14 @@ const PATIENCE: Duration = Duration::from_mins(5);
 pub(super) type Pieces = mpsc::Sender<Result<pb::SnapshotResponse, Status>>;
 
 /// Makes a copy of everything that is applied now.
-pub(super) async fn copy<B: Backend>(member: &ServerContext<B>) -> Result<StoreCopy, Status> {
-    let flushed = tokio::time::timeout(member.limits().timeout, member.asker().flush()).await;
+pub(super) async fn copy<B: Backend>(member: &ServerContext<B>, _: &Administrator) -> Result<StoreCopy, Status> {
+    let flushed = tokio::time::timeout(member.limits().timeout, member.driver().flush()).await;
     match flushed {
         Ok(flushed) => flushed.map_err(|why| status::status(status::unanswered(why)))?,
         // The store does not take what is applied: there is no room for it.
         Err(_) => return Err(Refused::Timeout.into()),
     }
-    member.upkeep().copies.make().await.map_err(refused)
+    member.maintenance().copies.make().await.map_err(refused)
 }
 
 fn refused(why: CopyError) -> Status {

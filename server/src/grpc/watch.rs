@@ -12,6 +12,7 @@ use detcd_core::apply::EventKind;
 use detcd_core::mvcc::KeyValue;
 use detcd_core::watch::{Create, Delivery, Events, Filter, Payload, WatchOptions, fragment};
 use detcd_io::limits;
+use detcd_io::mutants::mutated;
 use detcd_io::store::backend::Backend;
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::etcdserverpb::watch_server::Watch;
@@ -22,8 +23,8 @@ use tokio::task::JoinHandle;
 use tokio_stream::Stream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
+use crate::auth::Caller;
 use crate::context::{ServerContext, respond};
-use crate::mutants::mutated;
 use crate::respond::reply::key_value;
 use crate::status::{self, Refused};
 use crate::watch::handle::{FanoutStopped, WatchStreamHandle};
@@ -50,11 +51,11 @@ impl<B: Backend> Watch for WatchService<B> {
     type WatchStream = Responses<B>;
 
     async fn watch(&self, request: Request<Streaming<pb::WatchRequest>>) -> Result<Response<Responses<B>>, Status> {
-        self.member.check_metadata(request.metadata())?;
+        let caller = self.member.check_metadata(&request)?;
         let wants_leader = self.member.wants_leader(request.metadata());
         let requests = self.member.fanout().open(wants_leader).await.map_err(|FanoutStopped| Refused::Stopped)?;
         let outbox = Arc::clone(&requests.outbox);
-        let reading = tokio::spawn(read(self.member.clone(), requests, request.into_inner()));
+        let reading = tokio::spawn(read(self.member.clone(), caller, requests, request.into_inner()));
         respond(Responses { member: self.member.clone(), outbox, reading, ready: VecDeque::new(), preparing: None })
     }
 }
@@ -62,6 +63,7 @@ impl<B: Backend> Watch for WatchService<B> {
 /// Takes requests until there are no more.
 async fn read<B: Backend>(
     member: ServerContext<B>,
+    caller: Caller,
     requests: WatchStreamHandle,
     mut stream: Streaming<pb::WatchRequest>,
 ) {
@@ -81,13 +83,9 @@ async fn read<B: Backend>(
             }
         };
         let asked = match request.request_union {
-            Some(RequestUnion::CreateRequest(request)) => match member.check_auth() {
-                Ok(()) => requests.create(create(request)).await,
-                Err(why) => {
-                    requests.outbox.end(why.into());
-                    return;
-                }
-            },
+            Some(RequestUnion::CreateRequest(request)) => {
+                requests.create(member.judge_watch(&caller, create(request)).await).await
+            }
             Some(RequestUnion::CancelRequest(request)) => requests.cancel(request.watch_id).await,
             Some(RequestUnion::ProgressRequest(_)) => requests.progress().await,
             None => Ok(()),
@@ -167,7 +165,7 @@ impl<B: Backend> Responses<B> {
             Message::Refused { why, revision } => pb::WatchResponse {
                 created: true,
                 canceled: true,
-                cancel_reason: status::watch_refused(why).to_owned(),
+                cancel_reason: status::watch_refused(why),
                 ..self.response(NO_ID, revision)
             },
             Message::Cancelled { id, revision } => pb::WatchResponse { canceled: true, ..self.response(id, revision) },
@@ -203,7 +201,7 @@ impl<B: Backend> Responses<B> {
         let response = self.response(id, revision);
         if interest.fragment {
             let limits = self.member.limits();
-            let limit = limits.fragment_bytes + usize::from(mutated!(limits, FragmentAtLimit));
+            let limit = limits.fragment_bytes + usize::from(mutated!(FragmentAtLimit));
             self.ready.extend(cut(&response, done, limit));
         } else {
             self.ready.push_back(pb::WatchResponse { events: done, ..response });

@@ -6,11 +6,12 @@ use detcd_core::mvcc::auto_compact::{AutoCompaction, Retention};
 use detcd_core::reply::Rejected;
 use detcd_io::clock::Instant;
 use detcd_io::codec::entry::Field;
+use detcd_io::mutants::mutated;
 use detcd_io::store::backend::Backend;
 use detcd_proto::etcdserverpb as pb;
 
+use crate::auth::Caller;
 use crate::context::ServerContext;
-use crate::mutants::mutated;
 
 /// Compacts until the member stops.
 pub async fn run<B: Backend>(member: ServerContext<B>, retention: Retention) {
@@ -20,20 +21,20 @@ pub async fn run<B: Backend>(member: ServerContext<B>, retention: Retention) {
     loop {
         tokio::select! {
             biased;
-            () = member.asker().stopped() => return,
+            () = member.driver().stopped() => return,
             () = tokio::time::sleep(Duration::from_millis(schedule.pause())) => {}
         }
-        let leads = member.asker().gauges().leads();
+        let leads = member.driver().gauges().leads();
         let current = member.store().current();
         let Some(revision) = schedule.due(now(), current, leads) else { continue };
-        if mutated!(member.limits(), OldKept) {
+        if mutated!(OldKept) {
             schedule.done(now(), revision);
             continue;
         }
-        let revision = if mutated!(member.limits(), YoungCompacted) { current } else { revision };
+        let revision = if mutated!(YoungCompacted) { current } else { revision };
         tracing::info!(revision, ?retention, "starting auto compaction");
         let request = pb::CompactionRequest { revision, physical: false };
-        match member.propose(Field::Compaction, &request).await.map(|answer| answer.reply) {
+        match member.propose(&Caller::MEMBER, Field::Compaction, &request).await.map(|answer| answer.reply) {
             Ok(Ok(_) | Err(Rejected::Compacted)) => {
                 schedule.done(now(), revision);
                 tracing::info!(revision, "completed auto compaction");

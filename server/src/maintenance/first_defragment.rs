@@ -4,6 +4,7 @@
 
 use detcd_io::store::backend::Backend;
 
+use crate::auth::Administrator;
 use crate::context::ServerContext;
 
 /// Defragments if it gives back at least so many bytes.
@@ -15,7 +16,7 @@ pub async fn run<B: Backend>(member: ServerContext<B>, free_bytes_min: u64) {
         return;
     }
     tracing::info!(free_bytes, free_bytes_min, "defragmenting");
-    match member.upkeep().defragment().await {
+    match member.maintenance().defragment(&Administrator::MEMBER).await {
         Some(Ok(())) => tracing::info!(bytes = member.store().size().allocated, "finished defragmenting"),
         Some(Err(cause)) => tracing::warn!(%cause, "the store could not be defragmented, and is as it was"),
         None => {}

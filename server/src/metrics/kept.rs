@@ -45,6 +45,8 @@ pub(super) fn add_store<B: Backend>(out: &mut Families, member: &ServerContext<B
     for (id, value) in known.chain(membership.removed().map(|id| (id, 0.0))) {
         series.gauge(&[("Local", &own), ("Remote", &id.to_string())], value);
     }
+    let help = "The revision of users and roles.";
+    out.gauge("etcd_debugging_auth_revision", help, store.auth().revision() as f64);
     let (stats, debugging) = (store.stats(), "etcd_debugging_mvcc_");
     out.counter("etcd_mvcc_put_total", "Puts that were applied.", load(&stats.puts));
     out.counter("etcd_mvcc_delete_total", "Range deletes that were applied.", load(&stats.deletes));
@@ -89,7 +91,7 @@ pub(super) fn add_promotions(out: &mut Families, counts: &ServiceCounters) {
 
 /// Requests, and what they come down to.
 pub(super) fn add_requests<B: Backend>(out: &mut Families, member: &ServerContext<B>) {
-    let (stats, counts) = (member.store().stats(), member.counts());
+    let (stats, counts) = (member.store().stats(), member.counters());
     let help = "Time to apply one request.";
     let mut series = out.histograms("etcd_server_apply_duration_seconds", help);
     for (op, outcomes) in ops::NAMES.iter().zip(&stats.applies) {

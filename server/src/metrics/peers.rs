@@ -62,14 +62,14 @@ pub(super) fn add(out: &mut Families, own: MemberId, counts: &PeerCounters) {
 fn activity(out: &mut Families, own: &str, talks: &[(String, Arc<PeerTraffic>)]) {
     let mut active = out.gauges("etcd_network_active_peers", "1 while a member is connected.");
     for (member, talk) in talks {
-        if let (true, is_active, _) = talk.activity() {
+        if let Some(is_active) = talk.is_active() {
             active.gauge(&[("Local", own), ("Remote", member)], f64::from(u8::from(is_active)));
         }
     }
     let mut ceased =
         out.counters("etcd_network_disconnected_peers_total", "Times that a member was connected no more.");
     for (member, talk) in talks {
-        let (_, _, count) = talk.activity();
+        let count = talk.deactivations();
         if 0 < count {
             ceased.count(&[("Local", own), ("Remote", member)], count);
         }
@@ -83,16 +83,16 @@ fn copies(
     of: CopiesOf,
 ) {
     let name = |what: &str| format!("etcd_network_snapshot_{way}_{what}");
-    let begun: Vec<_> = talks.iter().filter(|(_, talk)| 0 < of(talk).counts().0).collect();
+    let begun: Vec<_> = talks.iter().filter(|(_, talk)| 0 < of(talk).begun()).collect();
     let mut series = out.gauges(&name("inflights_total"), &format!("Stores that are being {said} members."));
-    begun.iter().for_each(|(member, talk)| series.gauge(&[(label, member)], of(talk).counts().1 as f64));
+    begun.iter().for_each(|(member, talk)| series.gauge(&[(label, member)], of(talk).under_way() as f64));
     let mut series = out.counters(&name("failures"), &format!("Stores that were not {said} members."));
     for (member, talk) in talks.iter().filter(|(_, talk)| 0 < of(talk).failures()) {
         series.count(&[(label, member)], of(talk).failures());
     }
-    let done: Vec<_> = begun.iter().filter(|(_, talk)| 0 < of(talk).counts().2).collect();
+    let done: Vec<_> = begun.iter().filter(|(_, talk)| 0 < of(talk).arrived()).collect();
     let mut series = out.counters(&name("success"), &format!("Stores that were {said} members."));
-    done.iter().for_each(|(member, talk)| series.count(&[(label, member)], of(talk).counts().2));
+    done.iter().for_each(|(member, talk)| series.count(&[(label, member)], of(talk).arrived()));
     let mut series =
         out.histograms(&name("total_duration_seconds"), &format!("Time until a store was {said} a member."));
     done.iter().for_each(|(member, talk)| series.histogram(&[(label, member)], SECONDS, &of(talk).done));

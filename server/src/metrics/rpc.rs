@@ -37,7 +37,7 @@ impl Kind {
     }
 }
 
-/// The methods that etcd tells of before anybody has called one, by their paths.
+/// All methods, by their paths.
 #[rustfmt::skip]
 const METHODS: &[(&str, Kind)] = &[
     ("/etcdserverpb.Auth/AuthDisable", Unary),
@@ -85,6 +85,13 @@ const METHODS: &[(&str, Kind)] = &[
     ("/grpc.health.v1.Health/Check", Unary),
     ("/grpc.health.v1.Health/List", Unary),
     ("/grpc.health.v1.Health/Watch", ServerStream),
+    ("/v3electionpb.Election/Campaign", Unary),
+    ("/v3electionpb.Election/Leader", Unary),
+    ("/v3electionpb.Election/Observe", ServerStream),
+    ("/v3electionpb.Election/Proclaim", Unary),
+    ("/v3electionpb.Election/Resign", Unary),
+    ("/v3lockpb.Lock/Lock", Unary),
+    ("/v3lockpb.Lock/Unlock", Unary),
 ];
 
 /// gRPC's codes by their numbers, as Go names them.
@@ -233,19 +240,23 @@ impl Rpcs {
         ];
         for (name, help, counter) in simple {
             let mut series = out.counters(name, help);
-            each().for_each(|(method, named)| series.count(&labels(named), load(counter(method))));
+            let counted = each().map(|(method, named)| (named, load(counter(method))));
+            counted.filter(is_told).for_each(|(named, count)| series.count(&labels(named), count));
         }
         let mut series = out.counters("grpc_server_handled_total", "Requests that ended, by their result.");
         for (method, named) in each() {
             for (code, handled) in CODES.iter().zip(&method.handled) {
                 let [kind, service, name] = labels(named);
-                series.count(&[("grpc_code", code), name, service, kind], load(handled));
+                if is_told(&(named, load(handled))) {
+                    series.count(&[("grpc_code", code), name, service, kind], load(handled));
+                }
             }
         }
         let mut series =
             out.histograms("grpc_server_handling_seconds", "Time from the beginning of a request to its end.");
         for (method, named) in each() {
-            if let Some(seconds) = &method.seconds {
+            let ended = method.handled.iter().map(load).sum();
+            if let Some(seconds) = method.seconds.as_ref().filter(|_| is_told(&(named, ended))) {
                 series.histogram(&labels(named), SECONDS, seconds);
             }
         }
@@ -265,6 +276,11 @@ impl Rpcs {
             }
         }
     }
+}
+
+/// Whether a count of a method is told. Of locks and elections, etcd tells only what has happened.
+fn is_told(((path, _), count): &(&(&'static str, Kind), u64)) -> bool {
+    *count > 0 || !path.starts_with("/v3")
 }
 
 fn labels((path, kind): &(&'static str, Kind)) -> [(&'static str, &'static str); 3] {

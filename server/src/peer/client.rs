@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::http::header::{HOST, HeaderValue};
 use axum::http::{Request, Response, StatusCode};
 use bytes::Bytes;
-use detcd_io::boot::url::{Scheme, Url};
+use detcd_io::boot::url::Url;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
@@ -19,8 +19,7 @@ use tokio::time::timeout;
 
 use super::times;
 use super::write_timeout::WriteTimeout;
-use crate::transport::resolver::Names;
-use crate::transport::sockets;
+use crate::transport::dialer::Dialer;
 
 /// Bytes of a reply that is read whole.
 pub(super) const REPLY_BYTES_MAX: usize = 1 << 20;
@@ -45,14 +44,8 @@ impl Drop for Connection {
 
 impl Connection {
     /// Connects to the member at `url`.
-    pub(super) async fn open(names: &Names, url: &Url) -> io::Result<Self> {
-        if url.scheme() != Scheme::Http {
-            return Err(io::Error::new(io::ErrorKind::Unsupported, "only http is built yet"));
-        }
-        let addresses = names.find(url.authority(), times::DIAL).await?;
-        let socket = sockets::connect(&addresses, times::DIAL).await?;
-        // Messages are small, and each is waited for.
-        socket.set_nodelay(true)?;
+    pub(super) async fn open(dialer: &Dialer, url: &Url) -> io::Result<Self> {
+        let socket = dialer.dial(url, times::DIAL).await?;
         let paced = TokioIo::new(WriteTimeout::new(socket, times::WRITE));
         let (sender, connection) = http1::Builder::new()
             .title_case_headers(true)
@@ -60,7 +53,8 @@ impl Connection {
             .handshake(paced)
             .await
             .map_err(io::Error::other)?;
-        let host = HeaderValue::from_str(url.authority()).map_err(io::Error::other)?;
+        let host = url.host_port().map_or("localhost", |_| url.authority());
+        let host = HeaderValue::from_str(host).map_err(io::Error::other)?;
         // What ends it shows in the request under way.
         let task = tokio::spawn(async move { drop(connection.await) });
         Ok(Self { sender, host, task })

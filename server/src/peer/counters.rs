@@ -114,11 +114,16 @@ impl PeerTraffic {
         add(if is_active { &self.activated } else { &self.deactivated }, 1);
     }
 
-    /// Whether it was ever active, whether it is now, and how often it ceased to be.
-    pub(crate) fn activity(&self) -> (bool, bool, u64) {
-        let ceased = self.deactivated.load(Ordering::Relaxed);
+    /// Whether it is active; `None` if it never was.
+    pub(crate) fn is_active(&self) -> Option<bool> {
+        let ceased = self.deactivations();
         let activated = self.activated.load(Ordering::Relaxed);
-        (0 < activated, ceased < activated, ceased)
+        (0 < activated).then_some(ceased < activated)
+    }
+
+    /// How often it ceased to be active.
+    pub(crate) fn deactivations(&self) -> u64 {
+        self.deactivated.load(Ordering::Relaxed)
     }
 }
 
@@ -137,10 +142,19 @@ impl Copies {
         self.failed.load(Ordering::Relaxed)
     }
 
-    /// How many set out, how many are on their way, and how many arrived.
-    pub(crate) fn counts(&self) -> (u64, u64, u64) {
-        let (failed, done) = (self.failures(), self.done.read().count);
-        let begun = self.begun.load(Ordering::Relaxed);
-        (begun, begun.saturating_sub(failed + done), done)
+    /// How many set out.
+    pub(crate) fn begun(&self) -> u64 {
+        self.begun.load(Ordering::Relaxed)
+    }
+
+    /// How many are on their way.
+    pub(crate) fn under_way(&self) -> u64 {
+        let ended = self.failures() + self.arrived();
+        self.begun().saturating_sub(ended)
+    }
+
+    /// How many arrived.
+    pub(crate) fn arrived(&self) -> u64 {
+        self.done.read().count
     }
 }

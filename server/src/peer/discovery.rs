@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use super::client::{Connection, rest, says};
 use super::times;
-use crate::transport::resolver::Names;
+use crate::transport::dialer::Dialer;
 
 /// How long a founder waits for a host that takes no connection; as long as etcd does.
 const FOUNDER_DIAL: Duration = Duration::from_secs(1);
@@ -23,17 +23,17 @@ const FOUNDER_DIAL: Duration = Duration::from_secs(1);
 /// Asks the other members of the initial cluster, all at once, until one tells of it. A start that founds a cluster asks, too: a member that was lost must not found it again. Those who found it
 /// together with this one answer at once that they know nothing.
 /// One that joins asks on as long as it hears of an earlier member at its own place, which has served: whoever tells of that one may not have heard yet that it was removed and another one added.
-pub(crate) async fn others(asked: &StartOptions) -> Option<RunningCluster> {
+pub(crate) async fn others(asked: &StartOptions, dialer: &Dialer) -> Option<RunningCluster> {
     let members = parse_members(&asked.initial_cluster).ok()?;
     let own = members.get(&asked.name).cloned().unwrap_or_default();
     let urls: BTreeSet<Url> =
         members.into_iter().filter(|(name, _)| *name != asked.name).flat_map(|(_, urls)| urls).collect();
     let is_joining = asked.state == ClusterState::Existing;
     let dial = if is_joining { times::DIAL } else { FOUNDER_DIAL };
-    let (names, mut asking) = (Names::default(), JoinSet::new());
+    let mut asking = JoinSet::new();
     for url in urls {
-        let names = names.clone();
-        asking.spawn(async move { (ask(&names, &url, dial).await, url) });
+        let dialer = dialer.clone();
+        asking.spawn(async move { (ask(&dialer, &url, dial).await, url) });
     }
     let mut first = None;
     while let Some(answered) = asking.join_next().await {
@@ -59,8 +59,8 @@ fn has_served(others: &RunningCluster, own: &[Url]) -> bool {
     others.members.iter().any(|member| !member.client_urls.is_empty() && member.peer_urls.iter().any(is_at_own))
 }
 
-async fn ask(names: &Names, url: &Url, dial: Duration) -> io::Result<RunningCluster> {
-    let mut connection = timeout(dial, Connection::open(names, url)).await.map_err(|_| io::ErrorKind::TimedOut)??;
+async fn ask(dialer: &Dialer, url: &Url, dial: Duration) -> io::Result<RunningCluster> {
+    let mut connection = timeout(dial, Connection::open(dialer, url)).await.map_err(|_| io::ErrorKind::TimedOut)??;
     let request = Request::get("/members").body(says(Bytes::new())).map_err(io::Error::other)?;
     let reply = connection.ask(request, times::READ).await?;
     if !reply.status().is_success() {

@@ -1,28 +1,28 @@
-//! What this member asks of another one's services: its leases if it leads, a promotion, its version. One question at a time on a connection; a few connections are kept for the next.
+//! What this member asks of another one's services: its leases if it leads, a promotion, its version, the hash of its keys. One question at a time on a connection; a few connections are kept for the next.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
-use axum::http::header::{CONTENT_TYPE, HeaderValue};
-use axum::http::request::Builder;
+use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use axum::http::{Request, StatusCode};
 use bytes::Bytes;
 use detcd_core::ids::LeaseId;
 use detcd_core::membership::{self, Version};
-use detcd_core::reply::Rejected;
 use detcd_io::boot::url::Url;
 use detcd_io::codec::member;
 use detcd_proto::{etcdserverpb as pb, leasepb};
-use detcd_server::cluster::forward::{Asking, ForwardError, MemberClient, Versions};
+use detcd_server::cluster::forward::{Asking, ForwardError, HashTold, MemberClient, Versions};
+use detcd_server::cluster::promotions::NotPromotable;
 use detcd_server::lease::LeaseSeen;
 use detcd_server::status::{self, Refused};
 use prost::Message as _;
 
-use super::client::{Connection, says};
-use super::members_api::CHECKPOINTS;
-use super::times;
-use crate::transport::resolver::Names;
+use super::client::{Connection, Says, says};
+use super::members_api::{CHECKPOINTS, HASHES};
+use super::{headers, times};
+use crate::transport::dialer::Dialer;
 
 /// Connections to one member that wait for a question. More are closed.
 const IDLE_MAX: usize = 8;
@@ -30,31 +30,64 @@ const IDLE_MAX: usize = 8;
 const MEMBERS_MAX: usize = 64;
 
 /// The way to other members' services. Clones share its connections.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(crate) struct HttpMemberClient {
     idle: Arc<Mutex<BTreeMap<String, Vec<Connection>>>>,
-    names: Names,
+    dialer: Dialer,
 }
 
 /// A question that can be asked more than once.
 #[derive(Clone)]
 struct Question {
     path: String,
-    /// A protobuf message, for a POST; otherwise it is a GET.
-    body: Option<Bytes>,
+    says: Words,
+    /// The token of whoever asks, if the other member has to check it.
+    token: Option<String>,
+    /// How long the answer may take.
+    patience: Duration,
+}
+
+/// What a question says.
+#[derive(Clone)]
+enum Words {
+    /// Nothing: a GET.
+    Nothing,
+    /// A protobuf message, in a POST.
+    Protobuf(Bytes),
+    /// JSON, in a GET, for members of this cluster.
+    Json(Bytes, HeaderValue),
 }
 
 impl Question {
-    fn request(&self) -> Builder {
-        match &self.body {
-            None => Request::get(&self.path),
-            Some(body) if body.is_empty() => Request::post(&self.path),
-            Some(_) => Request::post(&self.path).header(CONTENT_TYPE, HeaderValue::from_static("application/protobuf")),
-        }
+    fn new(path: impl Into<String>, says: Words) -> Self {
+        Self { path: path.into(), says, token: None, patience: times::ANSWER }
+    }
+
+    fn request(&self) -> io::Result<Request<Says>> {
+        let (request, body) = match &self.says {
+            Words::Nothing => (Request::get(&self.path), Bytes::new()),
+            Words::Protobuf(body) if body.is_empty() => (Request::post(&self.path), Bytes::new()),
+            Words::Protobuf(body) => {
+                (Request::post(&self.path).header(CONTENT_TYPE, "application/protobuf"), body.clone())
+            }
+            Words::Json(body, cluster) => {
+                let request = Request::get(&self.path).header(CONTENT_TYPE, "application/json");
+                (request.header(headers::CLUSTER, cluster), body.clone())
+            }
+        };
+        let request = match &self.token {
+            Some(token) => request.header(AUTHORIZATION, token),
+            None => request,
+        };
+        request.body(says(body)).map_err(io::Error::other)
     }
 }
 
 impl HttpMemberClient {
+    pub(crate) fn new(dialer: Dialer) -> Self {
+        Self { idle: Arc::default(), dialer }
+    }
+
     /// The first answer that one of the URLs gives.
     async fn ask(&self, urls: &[String], question: &Question) -> Result<(StatusCode, Bytes), ForwardError> {
         for url in urls.iter().filter_map(|url| Url::parse(url).ok()) {
@@ -69,11 +102,9 @@ impl HttpMemberClient {
     async fn ask_one(&self, url: &Url, question: &Question) -> io::Result<(StatusCode, Bytes)> {
         let mut connection = match self.take(url) {
             Some(connection) => connection,
-            None => Connection::open(&self.names, url).await?,
+            None => Connection::open(&self.dialer, url).await?,
         };
-        let body = says(question.body.clone().unwrap_or_default());
-        let request = question.request().body(body).map_err(io::Error::other)?;
-        let answer = connection.ask_all(request, times::ANSWER).await?;
+        let answer = connection.ask_all(question.request()?, question.patience).await?;
         self.keep(url, connection);
         Ok(answer)
     }
@@ -133,12 +164,11 @@ fn promoted(status: StatusCode, body: &[u8]) -> Result<Vec<membership::Member>, 
             let members = rows.iter().map(|row| member::decode(row.to_string().as_bytes()));
             members.collect::<Result<_, _>>().map_err(|_| ForwardError::Again)
         }
-        StatusCode::NOT_FOUND => Err(ForwardError::Refused(status::rejected(Rejected::MemberNotFound).1.to_owned())),
+        StatusCode::NOT_FOUND => Err(ForwardError::NotPromoted(NotPromotable::NotFound)),
         StatusCode::PRECONDITION_FAILED => {
-            let not_ready = status::refused(Refused::LearnerNotReady).1;
-            let said =
-                if text(body).contains(not_ready) { not_ready } else { status::rejected(Rejected::MemberNotLearner).1 };
-            Err(ForwardError::Refused(said.to_owned()))
+            let is_behind = text(body).contains(status::refused(Refused::LearnerNotReady).1);
+            let why = if is_behind { NotPromotable::NotReady } else { NotPromotable::NotLearner };
+            Err(ForwardError::NotPromoted(why))
         }
         _ => Err(ForwardError::Again),
     }
@@ -153,11 +183,31 @@ fn versions(status: StatusCode, body: &[u8]) -> Result<Versions, ForwardError> {
     Ok(Versions { server })
 }
 
+fn hash(status: StatusCode, body: &[u8]) -> Result<HashTold, ForwardError> {
+    if status != StatusCode::OK {
+        let said = text(body);
+        let known = NOT_HASHED.iter().find(|(words, _)| said.contains(words));
+        return Err(known.map_or(ForwardError::Again, |&(_, cause)| ForwardError::NotHashed(cause)));
+    }
+    let json: serde_json::Value = serde_json::from_slice(body).map_err(|_| ForwardError::Again)?;
+    // Go leaves out what is zero.
+    let number = |at: &str| json.pointer(at).map_or(Some(0), serde_json::Value::as_i64).ok_or(ForwardError::Again);
+    let hash = u32::try_from(number("/hash")?).map_err(|_| ForwardError::Again)?;
+    Ok(HashTold { hash, compacted: number("/compact_revision")?, current: number("/header/revision")? })
+}
+
+/// Why a member has no hash, in its words and in ours.
+const NOT_HASHED: [(&str, &str); 3] = [
+    ("required revision has been compacted", "it has compacted that revision"),
+    ("required revision is a future revision", "it has not come that far"),
+    ("cluster ID mismatch", "it belongs to another cluster"),
+];
+
 impl MemberClient for HttpMemberClient {
     fn renew_lease(&self, urls: Vec<String>, id: LeaseId) -> Asking<Option<i64>> {
         let (http, request) = (self.clone(), pb::LeaseKeepAliveRequest { id: id.0 });
         Box::pin(async move {
-            let question = Question { path: "/leases".to_owned(), body: Some(request.encode_to_vec().into()) };
+            let question = Question::new("/leases", Words::Protobuf(request.encode_to_vec().into()));
             let (status, body) = http.ask(&urls, &question).await?;
             lease_keep_alive(id, status, body)
         })
@@ -168,7 +218,7 @@ impl MemberClient for HttpMemberClient {
         let look = pb::LeaseTimeToLiveRequest { id: id.0, keys: wants_keys };
         let request = leasepb::LeaseInternalRequest { lease_time_to_live_request: Some(look) };
         Box::pin(async move {
-            let question = Question { path: "/leases/internal".to_owned(), body: Some(request.encode_to_vec().into()) };
+            let question = Question::new("/leases/internal", Words::Protobuf(request.encode_to_vec().into()));
             let (status, body) = http.ask(&urls, &question).await?;
             lease_seen(id, status, body)
         })
@@ -177,16 +227,16 @@ impl MemberClient for HttpMemberClient {
     fn clears_checkpoints(&self, urls: Vec<String>) -> Asking<bool> {
         let http = self.clone();
         Box::pin(async move {
-            let question = Question { path: CHECKPOINTS.to_owned(), body: None };
-            let (status, _) = http.ask(&urls, &question).await?;
+            let (status, _) = http.ask(&urls, &Question::new(CHECKPOINTS, Words::Nothing)).await?;
             Ok(status == StatusCode::NO_CONTENT)
         })
     }
 
-    fn promote(&self, urls: Vec<String>, id: u64) -> Asking<Vec<membership::Member>> {
+    fn promote(&self, urls: Vec<String>, id: u64, token: Option<String>) -> Asking<Vec<membership::Member>> {
         let http = self.clone();
         Box::pin(async move {
-            let question = Question { path: format!("/members/promote/{id}"), body: Some(Bytes::new()) };
+            let asked = Question::new(format!("/members/promote/{id}"), Words::Protobuf(Bytes::new()));
+            let question = Question { token, ..asked };
             let (status, body) = http.ask(&urls, &question).await?;
             promoted(status, &body)
         })
@@ -195,9 +245,18 @@ impl MemberClient for HttpMemberClient {
     fn versions(&self, urls: Vec<String>) -> Asking<Versions> {
         let http = self.clone();
         Box::pin(async move {
-            let question = Question { path: "/version".to_owned(), body: None };
-            let (status, body) = http.ask(&urls, &question).await?;
+            let (status, body) = http.ask(&urls, &Question::new("/version", Words::Nothing)).await?;
             versions(status, &body)
+        })
+    }
+
+    fn hash_keys(&self, urls: Vec<String>, cluster: u64, revision: i64) -> Asking<HashTold> {
+        let http = self.clone();
+        Box::pin(async move {
+            let asked = format!("{{\"revision\":{revision}}}");
+            let asked = Question::new(HASHES, Words::Json(asked.into(), headers::id_value(cluster)));
+            let (status, body) = http.ask(&urls, &Question { patience: times::HASH, ..asked }).await?;
+            hash(status, &body)
         })
     }
 }
@@ -219,6 +278,25 @@ mod tests {
     }
 
     #[test]
+    fn hashes_are_read_as_go_writes_them() {
+        let told = |text: &str| hash(StatusCode::OK, text.as_bytes());
+        let expected = HashTold { hash: u32::MAX, compacted: -1, current: 9 };
+        let text = "{\"header\":{\"revision\":9},\"hash\":4294967295,\"compact_revision\":-1,\"hash_revision\":9}";
+        assert_eq!(told(text), Ok(expected));
+        assert_eq!(told("{\"header\":{}}"), Ok(HashTold { hash: 0, compacted: 0, current: 0 }));
+        assert_eq!(
+            [told("{\"hash\":-1}"), told("{\"hash\":\"1\"}"), told("")],
+            [const { Err(ForwardError::Again) }; 3]
+        );
+        let refused = |status, said: &str| hash(status, said.as_bytes()).unwrap_err();
+        assert_eq!(
+            refused(StatusCode::BAD_REQUEST, "mvcc: required revision is a future revision\n"),
+            ForwardError::NotHashed("it has not come that far")
+        );
+        assert_eq!(refused(StatusCode::NOT_FOUND, "404 page not found\n"), ForwardError::Again);
+    }
+
+    #[test]
     fn versions_and_refusals_are_read_in_etcds_words() {
         let version = |text: &str| versions(StatusCode::OK, text.as_bytes()).map(|versions| versions.server);
         let json = "{\"etcdserver\":\"3.6.1-rc.0\",\"etcdcluster\":\"not_decided\"}";
@@ -228,10 +306,12 @@ mod tests {
         let refused = |status, body: &str| promoted(status, body.as_bytes()).unwrap_err();
         let not_ready = status::refused(Refused::LearnerNotReady).1;
         let said = format!("{not_ready}\n");
-        assert_eq!(refused(StatusCode::PRECONDITION_FAILED, &said), ForwardError::Refused(not_ready.to_owned()));
-        let not_learner = status::rejected(Rejected::MemberNotLearner).1;
+        assert_eq!(refused(StatusCode::PRECONDITION_FAILED, &said), ForwardError::NotPromoted(NotPromotable::NotReady));
         let said = "membership: can only promote a learner member\n";
-        assert_eq!(refused(StatusCode::PRECONDITION_FAILED, said), ForwardError::Refused(not_learner.to_owned()));
+        assert_eq!(
+            refused(StatusCode::PRECONDITION_FAILED, said),
+            ForwardError::NotPromoted(NotPromotable::NotLearner)
+        );
         assert_eq!(refused(StatusCode::INTERNAL_SERVER_ERROR, ""), ForwardError::Again);
         let members = "[{\"id\":18446744073709551615,\"peerURLs\":[\"http://h:1\"],\"name\":\"n\"}]";
         let members = promoted(StatusCode::OK, members.as_bytes()).unwrap();

@@ -3,17 +3,17 @@
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::extract::{Path, State};
-use axum::http::header::{CONNECTION, CONTENT_TYPE, HeaderValue};
+use axum::http::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderValue};
 use axum::http::{HeaderMap, Method, Request, Response, StatusCode};
 use axum::routing::any;
 use bytes::Bytes;
 use detcd_core::ids::{LeaseId, MemberId};
 use detcd_core::membership;
-use detcd_core::reply::Rejected;
 use detcd_io::codec::member::encode;
 use detcd_io::store::backend::Backend;
-use detcd_proto::etcdserverpb::maintenance_server::Maintenance as _;
 use detcd_proto::{etcdserverpb as pb, leasepb};
+use detcd_server::auth::{Administrator, Caller};
+use detcd_server::cluster::promotions::{NotPromotable, PromoteError};
 use detcd_server::context::ServerContext;
 use detcd_server::grpc::maintenance::MaintenanceService;
 use detcd_server::status::{self, Refused};
@@ -32,6 +32,9 @@ const HASH_BYTES_MAX: usize = 64 << 10;
 /// Where a member says that it clears checkpoints of leases when it renews them. Etcd's do not know the path.
 pub(super) const CHECKPOINTS: &str = "/leases/checkpoints";
 
+/// Where a member tells the hash of its keys.
+pub(super) const HASHES: &str = "/members/hashkv";
+
 struct MembersApi<B>(ServerContext<B>);
 
 impl<B> Clone for MembersApi<B> {
@@ -44,7 +47,7 @@ impl<B> Clone for MembersApi<B> {
 pub(crate) fn router<B: Backend>(member: ServerContext<B>) -> Router {
     Router::new()
         .route("/members", any(members::<B>))
-        .route("/members/hashkv", any(hash::<B>))
+        .route(HASHES, any(hash::<B>))
         .route("/members/promote/", any(promote::<B>))
         .route("/members/promote/{*id}", any(promote::<B>))
         .route("/downgrade/enabled", any(downgrade_enabled::<B>))
@@ -82,6 +85,7 @@ async fn promote<B: Backend>(
     State(MembersApi(member)): State<MembersApi<B>>,
     method: Method,
     id: Option<Path<String>>,
+    headers: HeaderMap,
 ) -> Response<Body> {
     let id = id.map_or_else(String::new, |Path(id)| id);
     if let Some(refused) = refuse_method(&method, &Method::POST) {
@@ -92,26 +96,34 @@ async fn promote<B: Backend>(
     let Some(id) = parsed.map(MemberId) else {
         return signed(&member, text(StatusCode::NOT_FOUND, format!("member {id} not found in cluster\n")));
     };
-    let answered = member.promote_member(id).await;
+    let caller = Caller::with_token::<pb::MemberPromoteRequest>(headers.get(AUTHORIZATION).map(HeaderValue::as_bytes));
+    let answered = match member.administrator(caller).await {
+        Ok(by) => member.promote_member(&by, id).await,
+        Err(refused) => Err(PromoteError::Other(refused)),
+    };
     let response = match &answered {
         Ok(members) => says(JSON, json(members.iter())),
-        Err(refused) => not_promoted(refused.message()),
+        Err(why) => not_promoted(why),
     };
     signed(&member, response)
 }
 
-fn not_promoted(why: &str) -> Response<Body> {
-    let is = |rejected| why == status::rejected(rejected).1;
-    if is(Rejected::MemberNotFound) {
-        text(StatusCode::NOT_FOUND, "membership: ID not found\n".to_owned())
-    } else if is(Rejected::MemberNotLearner) {
-        text(StatusCode::PRECONDITION_FAILED, "membership: can only promote a learner member\n".to_owned())
-    } else if why == status::refused(Refused::LearnerNotReady).1 {
-        text(StatusCode::PRECONDITION_FAILED, format!("{why}\n"))
-    } else {
-        let mut response = says(JSON, "{\"message\":\"Internal Server Error\"}");
-        *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
-        response
+fn not_promoted(why: &PromoteError) -> Response<Body> {
+    match why {
+        PromoteError::Learner(NotPromotable::NotFound) => {
+            text(StatusCode::NOT_FOUND, "membership: ID not found\n".to_owned())
+        }
+        PromoteError::Learner(NotPromotable::NotLearner) => {
+            text(StatusCode::PRECONDITION_FAILED, "membership: can only promote a learner member\n".to_owned())
+        }
+        PromoteError::Learner(NotPromotable::NotReady) => {
+            text(StatusCode::PRECONDITION_FAILED, format!("{}\n", status::refused(Refused::LearnerNotReady).1))
+        }
+        PromoteError::NotLeader | PromoteError::NotEnoughStarted | PromoteError::Other(_) => {
+            let mut response = says(JSON, "{\"message\":\"Internal Server Error\"}");
+            *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
+            response
+        }
     }
 }
 
@@ -144,8 +156,8 @@ async fn hash<B: Backend>(State(MembersApi(member)): State<MembersApi<B>>, reque
     let Ok(bytes) = read(body, HASH_BYTES_MAX).await else { return refused("error reading body") };
     let Some(revision) = asked_revision(&bytes) else { return refused("error unmarshalling request") };
     let service = MaintenanceService::new(member.clone());
-    match service.hash_kv(tonic::Request::new(pb::HashKvRequest { revision })).await {
-        Ok(hashed) => signed(&member, says(JSON, hash_json(hashed.get_ref()))),
+    match service.hash_of_keys(&Administrator::MEMBER, revision).await {
+        Ok(hashed) => signed(&member, says(JSON, hash_json(&hashed))),
         Err(status) => refused(status.message().trim_start_matches("etcdserver: ")),
     }
 }
@@ -300,10 +312,10 @@ mod tests {
 
     #[test]
     fn promotions_are_refused_in_etcds_words() {
-        let of = |why: &str| not_promoted(why).status().as_u16();
-        assert_eq!(of(status::rejected(Rejected::MemberNotFound).1), 404);
-        assert_eq!(of(status::rejected(Rejected::MemberNotLearner).1), 412);
-        assert_eq!(of(status::refused(Refused::LearnerNotReady).1), 412);
-        assert_eq!(of("etcdserver: request timed out"), 500);
+        let of = |why| not_promoted(&why).status().as_u16();
+        assert_eq!(of(PromoteError::Learner(NotPromotable::NotFound)), 404);
+        assert_eq!(of(PromoteError::Learner(NotPromotable::NotLearner)), 412);
+        assert_eq!(of(PromoteError::Learner(NotPromotable::NotReady)), 412);
+        assert_eq!(of(PromoteError::NotEnoughStarted), 500);
     }
 }

@@ -44,7 +44,7 @@ use detcd_io::peer::snapshot_receiver::SnapshotReceiverHandle;
 use detcd_io::peer::{Directory, Inbox, Incoming, Peer, PeerStatus, Transport, limits};
 use tokio::sync::{Semaphore, watch};
 
-use crate::transport::resolver::Names;
+use crate::transport::dialer::Dialer;
 use counters::{PeerCounters, PeerTraffic};
 use remote::Remote;
 pub(crate) use routes::router;
@@ -56,15 +56,15 @@ pub(crate) type Membership = Arc<dyn Fn() -> Bytes + Send + Sync>;
 pub(crate) struct Shared {
     directory: Directory,
     inbox: Inbox,
-    spooler: SnapshotReceiverHandle,
+    receiver_handle: SnapshotReceiverHandle,
     membership: Membership,
     /// Where other members find this one, joined by commas.
     peer_urls: HeaderValue,
     /// Bytes of messages that are being posted to this member.
     posted: Arc<Semaphore>,
     counts: Arc<PeerCounters>,
-    names: Names,
-    names_of_strangers: Names,
+    dialer: Dialer,
+    dialer_for_strangers: Dialer,
     /// Whether it was said who the others are.
     is_told: watch::Sender<bool>,
 }
@@ -97,29 +97,28 @@ struct Others {
 }
 
 impl Network {
-    /// A transport that talks to nobody yet. It delivers to `inbox`, writes snapshots by `spooler`, and tells others that this member is at `peer_urls`.
+    /// A transport that talks to nobody yet. It delivers to `inbox`, writes snapshots by `receiver_handle`, and tells others that this member is at `peer_urls`.
     pub(crate) fn new(
         directory: Directory,
         inbox: Inbox,
-        spooler: SnapshotReceiverHandle,
+        receiver_handle: SnapshotReceiverHandle,
         membership: Membership,
-        peer_urls: &[String],
+        (peer_urls, dialer): (&[String], Dialer),
     ) -> Self {
         let peer_urls =
             HeaderValue::from_str(&peer_urls.join(",")).expect("URLs that were accepted have no control characters");
         let posted = Arc::new(Semaphore::new(limits::POSTED_BYTES_MAX));
         let (counts, is_told) = (Arc::default(), watch::Sender::new(false));
-        let (names, names_of_strangers) = (Names::default(), Names::default());
         let shared = Shared {
             directory,
             inbox,
-            spooler,
+            receiver_handle,
             membership,
             peer_urls,
             posted,
             counts,
-            names,
-            names_of_strangers,
+            dialer_for_strangers: dialer.for_strangers(),
+            dialer,
             is_told,
         };
         Self { shared: Arc::new(shared), others: Arc::default() }
@@ -153,8 +152,8 @@ impl Network {
 
     /// Somebody who is not known here wants answers. A member that is behind meets its leader so.
     fn meet(&self, id: MemberId, urls: &str) {
-        let standing = self.shared.directory.standing(id);
-        if id.0 == 0 || matches!(standing, PeerStatus::Own | PeerStatus::Removed) || self.anybody(id).is_some() {
+        let status = self.shared.directory.status_of(id);
+        if id.0 == 0 || matches!(status, PeerStatus::Own | PeerStatus::Removed) || self.anybody(id).is_some() {
             return;
         }
         let urls: Vec<String> = urls.split(',').map(str::to_owned).collect();
@@ -175,7 +174,7 @@ impl Transport for Network {
     fn send(&self, to: MemberId, message: Message) {
         match self.anybody(to) {
             Some(remote) => remote.send(message),
-            None => tracing::debug!(%to, what = %message, "nobody of this id is known"),
+            None => tracing::debug!(%to, what = %message, "ignored message send request; unknown remote peer target"),
         }
     }
 
@@ -206,8 +205,8 @@ impl Transport for Network {
         before.values().for_each(|remote| remote.stop());
         let Others { peers, strangers } = &mut *others;
         strangers.retain(|remote| {
-            let is_stranger =
-                !peers.contains_key(&remote.id()) && self.shared.directory.standing(remote.id()) != PeerStatus::Removed;
+            let is_stranger = !peers.contains_key(&remote.id())
+                && self.shared.directory.status_of(remote.id()) != PeerStatus::Removed;
             if !is_stranger {
                 remote.stop();
             }

@@ -39,7 +39,7 @@ pub(super) async fn work(remote: Arc<Remote>, mut stop: watch::Receiver<bool>) {
             while let Some(message) = remote.posts.pop() {
                 if let Err(error) = post(&remote, &mut connection, &message).await {
                     connection = None;
-                    tracing::debug!(remote = %remote.id(), %error, "a message did not reach a member");
+                    tracing::debug!("remote-peer-id" = %remote.id(), %error, "failed to send out message");
                     remote.report_lost();
                 }
             }
@@ -61,7 +61,7 @@ async fn post(remote: &Remote, connection: &mut Option<Connection>, message: &Me
     };
     let posting = async {
         if !connection.as_ref().is_some_and(Connection::is_open) {
-            *connection = Some(Connection::open(&remote.names, &url).await?);
+            *connection = Some(Connection::open(&remote.dialer, &url).await?);
         }
         let request = remote.shared.introduced(Request::post("/raft"));
         let request = request.header(CONTENT_TYPE, HeaderValue::from_static("application/protobuf"));
@@ -101,8 +101,10 @@ pub(super) async fn send_snapshot(remote: Arc<Remote>, message: Message, copy: S
         }
     };
     match &sent {
-        Ok(()) => tracing::info!(remote = %remote.id(), what = %message, "a snapshot was sent"),
-        Err(error) => tracing::warn!(remote = %remote.id(), what = %message, %error, "a snapshot was not sent"),
+        Ok(()) => tracing::info!("remote-peer-id" = %remote.id(), what = %message, "sent database snapshot"),
+        Err(error) => {
+            tracing::warn!("remote-peer-id" = %remote.id(), what = %message, %error, "failed to send database snapshot")
+        }
     }
     if sent.is_ok() {
         add(&remote.talk.sent_bytes, size);
@@ -120,12 +122,12 @@ async fn post_snapshot(remote: &Remote, message: &Message, copy: StoreCopy) -> i
     let Some(url) = remote.url() else {
         return Err(io::Error::new(io::ErrorKind::AddrNotAvailable, "no URL of it can be used"));
     };
-    tracing::info!(remote = %remote.id(), what = %message, bytes = copy.size_bytes(), "sending a snapshot");
+    tracing::info!("remote-peer-id" = %remote.id(), what = %message, bytes = copy.size_bytes(), "sending database snapshot");
     let (parts, body) = mpsc::channel(1);
     let (said, is_said) = oneshot::channel();
     let feeding = feed(snapshot_head(remote, message), copy, parts, said);
     let posting = async {
-        let mut connection = Connection::open(&remote.names, &url).await?;
+        let mut connection = Connection::open(&remote.dialer, &url).await?;
         let request = remote.shared.introduced(Request::post("/raft/snapshot"));
         let request = request.header(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
         let request = request.body(Store(body).boxed_unsync()).map_err(io::Error::other)?;

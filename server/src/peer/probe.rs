@@ -36,7 +36,7 @@ pub(super) async fn probe(remote: Arc<Remote>, mut stop: watch::Receiver<bool>) 
             Err(error) => {
                 connection = None;
                 if !has_failed {
-                    tracing::warn!(remote = %remote.id(), %error, "prober detected unhealthy status");
+                    tracing::warn!("remote-peer-id" = %remote.id(), %error, "prober detected unhealthy status");
                 }
                 (pause, has_failed) = (PAUSE_AT_FIRST, true);
             }
@@ -49,7 +49,7 @@ async fn ask(remote: &Remote, connection: &mut Option<Connection>) -> io::Result
         return Err(io::Error::new(io::ErrorKind::AddrNotAvailable, "no URL of it can be used"));
     };
     if !connection.as_ref().is_some_and(Connection::is_open) {
-        *connection = Some(Connection::open(&remote.names, &url).await?);
+        *connection = Some(Connection::open(&remote.dialer, &url).await?);
     }
     let connection = connection.as_mut().expect("opened above");
     let request = Request::get("/raft/probing").body(says(Bytes::new())).map_err(io::Error::other)?;

@@ -84,15 +84,15 @@ async fn receive(network: &Network, mut reader: Reader) -> Result<(), Refused> {
     let (wire, first) = reader.head().await?;
     let SnapshotHead { from, message, snapshot } = accept(&network.shared.directory, wire)?;
     let talk = network.talk(from);
-    let Some(file) = network.shared.spooler.begin(snapshot.mark.index) else {
+    let Some(file) = network.shared.receiver_handle.begin(snapshot.mark.index) else {
         talk.received.begin();
         talk.received.fail();
         return Err(Refused::Busy);
     };
     let arriving = Arriving::begin(Arc::clone(&talk));
-    tracing::info!(%from, what = %message, "receiving a snapshot");
+    tracing::info!(%from, what = %message, "receiving database snapshot");
     let (path, _turn) = save(file, (first, reader), (&talk, &network.shared.counts)).await?;
-    tracing::info!(%from, what = %message, path = %path.display(), "received a snapshot");
+    tracing::info!(%from, what = %message, path = %path.display(), "received and saved database snapshot");
     let (answer, answered) = oneshot::channel();
     let incoming = peer::Incoming::Snapshot { from, message, path, answer };
     let stopping = || Refused::Member(SnapshotRefused::Stopping);

@@ -18,15 +18,15 @@ use tokio::sync::{Notify, Semaphore, watch};
 use super::counters::PeerTraffic;
 use super::stream_writer::{self, StreamBody, StreamWriter};
 use super::{Shared, pipeline, probe, stream_reader};
-use crate::transport::resolver::Names;
+use crate::transport::dialer::Dialer;
 
 /// The member.
 #[derive(Debug)]
 pub(super) struct Remote {
     id: MemberId,
     pub(super) shared: Arc<Shared>,
-    /// Names that are being looked up: for strangers apart, who may name what they like.
-    pub(super) names: Names,
+    /// The way to it.
+    pub(super) dialer: Dialer,
     urls: Mutex<Urls>,
     appends: StreamWriter,
     messages: StreamWriter,
@@ -75,7 +75,7 @@ impl Remote {
         let remote = Arc::new(Self {
             id,
             shared: Arc::clone(shared),
-            names: if is_stranger { &shared.names_of_strangers } else { &shared.names }.clone(),
+            dialer: if is_stranger { &shared.dialer_for_strangers } else { &shared.dialer }.clone(),
             urls: Mutex::new(Urls { urls: parse(urls), picked: 0 }),
             appends: StreamWriter::new(Kind::Appends),
             messages: StreamWriter::new(Kind::Messages),
@@ -165,7 +165,7 @@ impl Remote {
     /// Takes the connection on which the member wants to hear a stream.
     pub(super) fn speak(self: &Arc<Self>, kind: Kind) -> StreamBody {
         let (opened, spoken) = self.link(kind).open();
-        tracing::info!(remote = %self.id, stream = kind.path(), "a stream to a member is open");
+        tracing::info!("remote-peer-id" = %self.id, stream = kind.path(), "established TCP streaming connection with remote peer");
         tokio::spawn(stream_writer::write(Arc::clone(self), kind, opened, self.stop.subscribe()));
         spoken
     }

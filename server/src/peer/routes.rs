@@ -84,7 +84,7 @@ impl Network {
     /// Refuses who is not talked to.
     pub(super) fn refuse(&self, headers: &HeaderMap) -> Option<Response<Body>> {
         let why = headers::check(headers, self.shared.directory.cluster()).err()?;
-        tracing::warn!(from = headers::text(headers, &headers::FROM), ?why, "a member is not talked to");
+        tracing::warn!(from = headers::text(headers, &headers::FROM), ?why, "rejected a request of a remote peer");
         Some(match why.text() {
             Some(said) => text(StatusCode::PRECONDITION_FAILED, said.to_owned()),
             None => cut(),
@@ -131,7 +131,7 @@ fn opened(network: &Network, path: &str, headers: &HeaderMap) -> Response<Body> 
     let named = Kind::ALL.into_iter().find_map(|kind| Some((kind, path.strip_prefix(kind.path())?)));
     let Some((kind, id)) = named.filter(|(_, id)| !id.contains('/')) else { return missing("invalid path") };
     let Some(id) = headers::parse_id(id) else { return missing("invalid from") };
-    if network.shared.directory.standing(id) == PeerStatus::Removed {
+    if network.shared.directory.status_of(id) == PeerStatus::Removed {
         return text(StatusCode::GONE, "removed member\n".to_owned());
     }
     let Some(remote) = network.peer(id) else {
@@ -173,13 +173,13 @@ async fn posted(network: &Network, request: Request<Body>) -> Response<Body> {
     let (from, to) = (MemberId(wire.from.unwrap_or_default()), MemberId(wire.to.unwrap_or_default()));
     add(&network.talk(from).received_bytes, length);
     let directory = &network.shared.directory;
-    if to != directory.member() || directory.standing(from) == PeerStatus::Removed {
-        tracing::warn!(%from, %to, "a message is not for this member, or of a removed one");
+    if to != directory.member() || directory.status_of(from) == PeerStatus::Removed {
+        tracing::warn!(%from, %to, "rejected Raft message from removed member, or to mismatch member");
         return broken(StatusCode::INTERNAL_SERVER_ERROR, "error processing raft message\n");
     }
     match codec::meaning(wire) {
         Err(malformed) => {
-            tracing::warn!(%from, error = %malformed, "a message that no member sends");
+            tracing::warn!(%from, error = %malformed, "failed to unmarshal Raft message");
             unreadable()
         }
         // Without its store a snapshot says nothing.

@@ -1,6 +1,7 @@
 //! The sockets of other members: HTTP/1 alone, and no patience with those who send a head slowly, do not read, or come in crowds.
 
 use std::io;
+use std::pin::pin;
 
 use axum::Router;
 use axum::body::Body;
@@ -9,7 +10,6 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tower_service::Service as _;
 
@@ -19,6 +19,7 @@ use super::times;
 use super::write_timeout::WriteTimeout;
 use crate::paths::{self, Port};
 use crate::transport::connection_limit::{Listener, Place};
+use crate::transport::sockets::Accepted;
 
 /// Serves a listener until `closed` says so, then lets connections come to their end.
 pub(crate) async fn serve<F>(listener: Listener, router: Router, closed: impl Fn() -> F)
@@ -30,11 +31,14 @@ where
     let _ = timeout(times::LAST_FLUSH, async { while connections.join_next().await.is_some() {} }).await;
 }
 
-async fn one((socket, _place): (TcpStream, Place), router: Router, closed: impl Future<Output = ()>) {
-    // Messages are small, and each is waited for.
-    if let Err(error) = socket.set_nodelay(true) {
-        tracing::debug!(%error, "cannot turn off the delay of small packets");
-    }
+async fn one((accepted, _place): (Accepted, Place), router: Router, closed: impl Future<Output = ()>) {
+    let mut closed = pin!(closed);
+    let opened = tokio::select! {
+        biased;
+        () = &mut closed => return,
+        opened = accepted.open() => opened,
+    };
+    let Some(socket) = opened else { return };
     let service = service_fn(move |request: Request<Incoming>| answer(router.clone(), request));
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())

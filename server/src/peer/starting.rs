@@ -10,6 +10,7 @@ use axum::http::{Request, Response, StatusCode};
 use tokio::sync::watch;
 use tower_service::Service as _;
 
+use super::members_api::HASHES;
 use super::routes::cut;
 use crate::http::text;
 
@@ -21,6 +22,8 @@ enum Stage {
     Looking,
     /// It has never run.
     New,
+    /// It compares its data with others', who may do the same at this moment.
+    Comparing(Router),
     /// It answers by itself.
     Up(Router),
 }
@@ -42,6 +45,11 @@ impl Starting {
         self.stage.send_replace(Stage::New);
     }
 
+    /// The member has its data, and waits for what others have.
+    pub(crate) fn can_be_compared(&self, router: Router) {
+        self.stage.send_replace(Stage::Comparing(router));
+    }
+
     /// The member answers by itself from now on.
     pub(crate) fn finished(self, router: Router) {
         self.stage.send_replace(Stage::Up(router));
@@ -50,14 +58,16 @@ impl Starting {
 
 async fn answer(State(mut stage): State<watch::Receiver<Stage>>, request: Request<Body>) -> Response<Body> {
     let asks_for_members = request.uri().path() == "/members";
+    let asks_for_hash = request.uri().path() == HASHES;
     let reached = stage.wait_for(|stage| match stage {
         Stage::Looking => false,
         Stage::New => asks_for_members,
+        Stage::Comparing(_) => asks_for_hash,
         Stage::Up(_) => true,
     });
     let reached = reached.await.map(|stage| Stage::clone(&stage));
     match reached {
-        Ok(Stage::Up(mut router)) => match router.call(request).await {
+        Ok(Stage::Comparing(mut router) | Stage::Up(mut router)) => match router.call(request).await {
             Ok(response) => response,
             Err(never) => match never {},
         },
@@ -91,6 +101,12 @@ mod tests {
         assert_eq!(members.await.unwrap().status(), StatusCode::SERVICE_UNAVAILABLE);
         let stream = ask(&starting, "/raft/stream/message/1").await;
         assert!(!stream.is_finished(), "it will be there soon");
+        let hash = ask(&starting, "/members/hashkv").await;
+        assert!(!hash.is_finished(), "it has no data yet");
+        starting.can_be_compared(Router::new().fallback(async || StatusCode::NO_CONTENT));
+        assert_eq!(hash.await.unwrap().status(), StatusCode::NO_CONTENT);
+        yield_now().await;
+        assert!(!stream.is_finished(), "everything else waits on");
         starting.finished(Router::new().fallback(async || StatusCode::IM_A_TEAPOT));
         assert_eq!(stream.await.unwrap().status(), StatusCode::IM_A_TEAPOT);
     }

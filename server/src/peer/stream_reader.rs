@@ -4,7 +4,6 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::http::{Request, StatusCode};
 use bytes::Bytes;
@@ -12,6 +11,7 @@ use detcd_io::boot::url::Url;
 use detcd_io::peer::Incoming;
 use detcd_io::peer::stream::{Decoder, Kind};
 use detcd_io::stats::add;
+use detcd_server::log::repeats::Repeats;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming as Body;
 use tokio::sync::watch;
@@ -21,12 +21,12 @@ use super::client::{Connection, rest, says};
 use super::remote::Remote;
 use super::{headers, times};
 
-/// The same complaint is not repeated more often than that.
-const COMPLAINT: Duration = Duration::from_secs(30);
+/// Different failures of a stream that the log tells in a while.
+const FAILURES_MAX: usize = 8;
 
 /// Hears a stream until the member is talked to no more.
 pub(super) async fn hear(remote: Arc<Remote>, kind: Kind, mut stop: watch::Receiver<bool>) {
-    let mut complaints = DialFailures::default();
+    let mut told = Repeats::new(FAILURES_MAX);
     loop {
         let next = Instant::now() + times::REDIAL;
         let ended = tokio::select! {
@@ -35,8 +35,10 @@ pub(super) async fn hear(remote: Arc<Remote>, kind: Kind, mut stop: watch::Recei
             () = remote.shared.inbox.closed() => return,
             ended = hear_once(&remote, kind) => ended,
         };
-        if let Err(error) = ended {
-            complaints.tell(&remote, kind, &error);
+        if let Err(error) = ended.map_err(|error| error.to_string())
+            && told.may_tell(error.clone())
+        {
+            tracing::warn!("remote-peer-id" = %remote.id(), stream = kind.path(), error, "peer became inactive");
         }
         tokio::select! {
             biased;
@@ -54,7 +56,7 @@ async fn hear_once(remote: &Remote, kind: Kind) -> io::Result<()> {
     // The connection lives as long as its body is read.
     let (_connection, body) = opened.inspect_err(|_| remote.was_not_at(&url))?;
     let _hearing = remote.heard();
-    tracing::info!(remote = %remote.id(), stream = kind.path(), "a stream of a member is open");
+    tracing::info!("remote-peer-id" = %remote.id(), stream = kind.path(), "established TCP streaming connection with remote peer");
     listen(remote, kind, body).await
 }
 
@@ -63,7 +65,7 @@ async fn open(remote: &Remote, kind: Kind, url: &Url) -> io::Result<(Connection,
     let shared = &remote.shared;
     let request = shared.introduced(Request::get(format!("{}{:x}", kind.path(), remote.local().0)));
     let request = request.header(headers::TO, headers::id_value(remote.id().0)).body(says(Bytes::new()));
-    let mut connection = Connection::open(&remote.names, url).await?;
+    let mut connection = Connection::open(&remote.dialer, url).await?;
     let reply = connection.ask(request.map_err(io::Error::other)?, times::READ).await?;
     if !headers::has_streams(reply.headers()) {
         return Err(io::Error::new(io::ErrorKind::Unsupported, "it does not say that it has such streams"));
@@ -107,25 +109,8 @@ async fn listen(remote: &Remote, kind: Kind, mut body: Body) -> io::Result<()> {
                         return Ok(());
                     }
                 }
-                Err(why) => tracing::debug!(remote = %remote.id(), %why, "dropped"),
+                Err(why) => tracing::debug!("remote-peer-id" = %remote.id(), %why, "dropped"),
             }
         }
-    }
-}
-
-/// What was complained of last, and when.
-#[derive(Default)]
-struct DialFailures {
-    last: Option<(String, Instant)>,
-}
-
-impl DialFailures {
-    fn tell(&mut self, remote: &Remote, kind: Kind, error: &io::Error) {
-        let (text, now) = (error.to_string(), Instant::now());
-        if self.last.as_ref().is_some_and(|(last, at)| *last == text && now < *at + COMPLAINT) {
-            return;
-        }
-        tracing::warn!(remote = %remote.id(), stream = kind.path(), error = text, "cannot hear a member");
-        self.last = Some((text, now));
     }
 }

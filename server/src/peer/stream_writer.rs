@@ -158,7 +158,7 @@ pub(super) async fn write(remote: Arc<Remote>, kind: Kind, opened: Opened, mut s
     if !link.close(number).is_empty() {
         remote.report_lost();
     }
-    tracing::info!(remote = %remote.id(), stream = kind.path(), ?end, "a stream to a member ended");
+    tracing::info!("remote-peer-id" = %remote.id(), stream = kind.path(), ?end, "lost TCP streaming connection with remote peer");
 }
 
 /// Hands what there is to the connection. Answers whether it was taken.

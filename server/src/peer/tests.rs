@@ -8,7 +8,7 @@ use detcd_core::ids::{Index, Term};
 use detcd_core::raft::{Configuration, Entry, EntryKind, LogPosition, Snapshot};
 use detcd_io::copier::copier;
 use detcd_io::disk::{MemoryDisk, RealDisk};
-use detcd_io::peer::snapshot_receiver::spool;
+use detcd_io::peer::snapshot_receiver::receiver;
 use detcd_io::peer::{InboxReceiver, SnapshotRefused, codec, inbox};
 use detcd_io::store::backend::{Backend as _, RawRow};
 use detcd_io::store::buckets::Bucket;
@@ -23,6 +23,7 @@ use tokio::time::{sleep, timeout};
 
 use super::*;
 use crate::transport::connection_limit::Listener;
+use crate::transport::dialer::Dialer;
 
 const CLUSTER: u64 = 0x1000;
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -50,12 +51,18 @@ impl Talker {
         let (inbox, arrivals) = inbox();
         let directory = Directory::new(CLUSTER, MemberId(id));
         let snap = TempDir::new().unwrap();
-        let (spool, spooler) = spool(RealDisk::default(), snap.path());
-        tokio::spawn(spool.run());
+        let (receiver, receiver_handle) = receiver(RealDisk::default(), snap.path());
+        tokio::spawn(receiver.run());
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let membership: Membership = Arc::new(|| Bytes::from_static(b"{}"));
-        let network = Network::new(directory.clone(), inbox, spooler, membership, &[format!("http://{address}")]);
+        let network = Network::new(
+            directory.clone(),
+            inbox,
+            receiver_handle,
+            membership,
+            (&[format!("http://{address}")], Dialer::default()),
+        );
         let server = tokio::spawn(serve::serve(Listener::of(listener), router(network.clone()), std::future::pending));
         Self { id: MemberId(id), address, network, directory, arrivals, server, snap }
     }

@@ -18,6 +18,8 @@ pub(super) const POST: Duration = Duration::from_secs(10);
 pub(super) const SNAPSHOT_ANSWER: Duration = Duration::from_secs(5 * 60);
 /// For an answer of another member's services.
 pub(super) const ANSWER: Duration = Duration::from_secs(5);
+/// For another member to hash its keys.
+pub(super) const HASH: Duration = Duration::from_secs(60);
 /// For this member to have applied what was committed when it was asked about a lease, as in etcd.
 pub(super) const LEASE: Duration = Duration::from_secs(1);
 /// For what was gathered for a member that is removed.

@@ -6,12 +6,13 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep};
+
+use crate::transport::sockets::Connection;
 
 /// The socket.
 pub(super) struct WriteTimeout {
-    socket: TcpStream,
+    socket: Connection,
     patience: Duration,
     /// When patience with the write under way ends.
     due: Pin<Box<Sleep>>,
@@ -20,7 +21,7 @@ pub(super) struct WriteTimeout {
 
 impl WriteTimeout {
     /// A socket whose writes may rest for `patience`.
-    pub(super) fn new(socket: TcpStream, patience: Duration) -> Self {
+    pub(super) fn new(socket: Connection, patience: Duration) -> Self {
         Self { socket, patience, due: Box::pin(tokio::time::sleep(patience)), is_waiting: false }
     }
 
@@ -65,7 +66,11 @@ impl AsyncWrite for WriteTimeout {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_flush(context)
+        match Pin::new(&mut self.socket).poll_flush(context) {
+            // Only a write that goes on ends the wait of one that does not.
+            Poll::Ready(flushed) => Poll::Ready(flushed),
+            Poll::Pending => self.watch(context, Poll::Pending),
+        }
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -76,7 +81,7 @@ impl AsyncWrite for WriteTimeout {
 #[cfg(test)]
 mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpStream};
     use tokio::time::{sleep, timeout};
 
     use super::*;
@@ -86,7 +91,7 @@ mod tests {
     async fn both() -> (WriteTimeout, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        (WriteTimeout::new(socket, PATIENCE), listener.accept().await.unwrap().0)
+        (WriteTimeout::new(socket.into(), PATIENCE), listener.accept().await.unwrap().0)
     }
 
     #[tokio::test]

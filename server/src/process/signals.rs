@@ -93,10 +93,11 @@ impl Told {
 
     /// Waits until it is told.
     pub(crate) async fn ending(&self) -> c_int {
-        match self.by.clone().wait_for(Option::is_some).await {
-            Ok(by) => by.expect("waited for"),
+        let told = self.by.clone().wait_for(Option::is_some).await.ok().and_then(|by| *by);
+        match told {
+            Some(signal) => signal,
             // The thread that tells never ends.
-            Err(_) => std::future::pending().await,
+            None => std::future::pending().await,
         }
     }
 }

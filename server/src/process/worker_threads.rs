@@ -5,21 +5,24 @@
 
 use std::io;
 use std::ops::Deref;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, OnceLock};
 use std::thread::{self, Thread, available_parallelism};
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// Between two looks at the workers: how long nobody may look for news.
+/// Between two looks at workers of which one is at work: how long nobody may look for news.
 const LOOK: Duration = Duration::from_millis(20);
+/// Between two looks while all of them rest. So an idle member has few of them, and nobody has to wake whoever looks.
+const LOOK_AT_REST: Duration = Duration::from_millis(100);
 
 /// The runtime with its workers. Dropped, it has ended.
 pub(crate) struct Workers {
     runtime: Runtime,
     seen: Arc<Seen>,
+    watcher: Thread,
 }
 
 /// What is seen of the workers.
@@ -30,9 +33,6 @@ struct Seen {
     rests: AtomicU64,
     /// How often one went back to work.
     returns: AtomicU64,
-    /// Who watches them. While all of them rest, he does, too.
-    watcher: OnceLock<Thread>,
-    is_watcher_resting: AtomicBool,
     is_over: AtomicBool,
 }
 
@@ -40,20 +40,6 @@ impl Seen {
     /// Whether one works on something.
     fn is_any_at_work(&self) -> bool {
         self.rests.load(SeqCst) < self.count + self.returns.load(SeqCst)
-    }
-
-    fn on_return(&self) {
-        self.returns.fetch_add(1, SeqCst);
-        if self.is_watcher_resting.load(SeqCst) {
-            self.wake_watcher();
-        }
-    }
-
-    fn wake_watcher(&self) {
-        self.is_watcher_resting.store(false, SeqCst);
-        if let Some(watcher) = self.watcher.get() {
-            watcher.unpark();
-        }
     }
 }
 
@@ -68,7 +54,7 @@ impl Deref for Workers {
 impl Drop for Workers {
     fn drop(&mut self) {
         self.seen.is_over.store(true, SeqCst);
-        self.seen.wake_watcher();
+        self.watcher.unpark();
     }
 }
 
@@ -83,33 +69,28 @@ impl Workers {
             .on_thread_park(move || {
                 resting.rests.fetch_add(1, SeqCst);
             })
-            .on_thread_unpark(move || returning.on_return())
+            .on_thread_unpark(move || {
+                returning.returns.fetch_add(1, SeqCst);
+            })
             .enable_all()
             .build()?;
         let handle = runtime.handle().clone();
-        thread::Builder::new().name("detcd-look".to_owned()).spawn(move || watch(&handle, &watched))?;
-        Ok(Self { runtime, seen })
+        let watcher = thread::Builder::new().name("detcd-look".to_owned()).spawn(move || watch(&handle, &watched))?;
+        Ok(Self { runtime, seen, watcher: watcher.thread().clone() })
     }
 }
 
 /// Wakes a worker whenever one has worked on for a while and no other has looked for news.
 fn watch(workers: &Handle, seen: &Seen) {
-    seen.watcher.get_or_init(thread::current);
-    let mut rests = 0;
+    let (mut rests, mut pause) = (0, LOOK);
     while !seen.is_over.load(SeqCst) {
-        thread::sleep(LOOK);
+        thread::park_timeout(pause);
         let before = std::mem::replace(&mut rests, seen.rests.load(SeqCst));
-        if before != rests {
-            continue;
-        }
-        seen.is_watcher_resting.store(true, SeqCst);
-        if seen.is_any_at_work() {
-            seen.is_watcher_resting.store(false, SeqCst);
+        let is_any_at_work = seen.is_any_at_work();
+        if is_any_at_work && before == rests {
             drop(workers.spawn(async {}));
         }
-        while seen.is_watcher_resting.load(SeqCst) && !seen.is_over.load(SeqCst) {
-            thread::park();
-        }
+        pause = if is_any_at_work { LOOK } else { LOOK_AT_REST };
     }
 }
 

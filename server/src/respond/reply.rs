@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use detcd_core::apply::permit::Action;
 use detcd_core::command::RangeRequest;
 use detcd_core::ids::Revision;
 use detcd_core::mvcc::{KeyValue, Progress, RangeRead, RangeReply, ReadPoint, View as _};
@@ -11,6 +12,7 @@ use detcd_core::reply::{DeleteRangeReply, OpReply, PutReply, RangeAt, Rejected, 
 use detcd_io::clock::Instant;
 use detcd_io::handle::ProposeError;
 use detcd_io::limits;
+use detcd_io::mutants::mutated;
 use detcd_io::stats::{add, slow};
 use detcd_io::store::ReadView;
 use detcd_io::store::backend::Backend;
@@ -18,8 +20,8 @@ use detcd_proto::etcdserverpb as pb;
 use detcd_proto::mvccpb;
 use tonic::{Response, Status};
 
+use crate::auth::Caller;
 use crate::context::ServerContext;
-use crate::mutants::mutated;
 use crate::respond::reply_budget::{BudgetExhausted, ReplyPermit};
 use crate::status;
 
@@ -52,7 +54,7 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
     /// A replier over the present store.
     #[must_use]
     pub fn new(member: &'a ServerContext<B>) -> Self {
-        Self { member, view: member.store().view(), held: member.room().enter(), held_bytes: 0 }
+        Self { member, view: member.store().view(), held: member.reply_budget().enter(), held_bytes: 0 }
     }
 
     /// A response that keeps its room until its client has taken it.
@@ -60,7 +62,7 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
     pub fn respond<T>(self, message: T) -> Response<T> {
         let mut response = Response::new(message);
         if let Some(kept) = self.held.keep() {
-            if mutated!(self.member.limits(), ReplyRoomKept) {
+            if mutated!(ReplyRoomKept) {
                 std::mem::forget(Arc::clone(&kept));
             }
             response.extensions_mut().insert(kept);
@@ -170,24 +172,33 @@ impl<B: Backend> ServerContext<B> {
     /// Answers a range that was checked, and counts it. The replier holds the room of what it answers.
     ///
     /// # Errors
-    /// No leader in time, a revision that is not there, or the machine failed.
-    pub async fn range(&self, request: &RangeRequest) -> Result<(RangeReply, ReplyBuilder<'_, B>), Status> {
+    /// No leader in time, no right to these keys, a revision that is not there, or the machine failed.
+    pub async fn range(
+        &self,
+        caller: &Caller,
+        request: &RangeRequest,
+    ) -> Result<(RangeReply, ReplyBuilder<'_, B>), Status> {
         let asked = Instant::now();
-        let answered = self.range_uncounted(request).await;
+        let answered = self.range_uncounted(caller, request).await;
         let took = asked.elapsed();
-        self.counts().ranges.observe(answered.is_ok(), took);
+        self.counters().ranges.observe(answered.is_ok(), took);
         self.store().stats().slow.look_at(took, || slow::range(&request.key, &request.range_end));
         answered
     }
 
-    async fn range_uncounted(&self, request: &RangeRequest) -> Result<(RangeReply, ReplyBuilder<'_, B>), Status> {
+    async fn range_uncounted(
+        &self,
+        caller: &Caller,
+        request: &RangeRequest,
+    ) -> Result<(RangeReply, ReplyBuilder<'_, B>), Status> {
         if !request.serializable {
             self.read_barrier().await?;
         }
+        let permit = self.permit(caller, Action::Range(request)).await?;
         let began = Instant::now();
         let mut replier = ReplyBuilder::new(self);
         let mut point = ReadPoint::now(replier.view());
-        if request.serializable && mutated!(self.limits(), SerializableBehind) {
+        if request.serializable && mutated!(SerializableBehind) {
             point.revision = point.compacted.max(point.revision - 1).max(1);
             point.at = Revision::end_of(point.revision);
         }
@@ -196,6 +207,7 @@ impl<B: Backend> ServerContext<B> {
             Err(why) => Err(status::status(status::rejected(why))),
         };
         self.store().stats().range.observe(read.is_ok(), began.elapsed());
+        self.recheck(&permit)?;
         read.map(|reply| (reply, replier))
     }
 }

@@ -8,9 +8,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use detcd_io::stats::add;
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
+
+use crate::transport::sockets::{Accepted, Acceptor};
+use crate::transport::tls::PortTls;
 
 /// The same complaint is not repeated more often than that.
 const COMPLAINT: Duration = Duration::from_secs(30);
@@ -20,11 +22,13 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// The place of one connection. Dropped, it is free again.
 pub(crate) type Place = OwnedSemaphorePermit;
 
-/// The places that the connections of some listeners share.
+/// What the listeners of one port share: places for connections, and TLS.
 #[derive(Debug)]
 pub(crate) struct Places {
     /// Whose port it is: `client` or `peer`.
     pub(crate) port: &'static str,
+    /// For those of its URLs that are served with it.
+    pub(crate) tls: Arc<PortTls>,
     free: Arc<Semaphore>,
     all: usize,
     delayed: AtomicU64,
@@ -32,10 +36,10 @@ pub(crate) struct Places {
 }
 
 impl Places {
-    pub(crate) fn new(port: &'static str, all: u64) -> Arc<Self> {
+    pub(crate) fn new(port: &'static str, all: u64, tls: Arc<PortTls>) -> Arc<Self> {
         let all = usize::try_from(all).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS);
         let free = Arc::new(Semaphore::new(all));
-        Arc::new(Self { port, free, all, delayed: AtomicU64::new(0), complained: Mutex::default() })
+        Arc::new(Self { port, tls, free, all, delayed: AtomicU64::new(0), complained: Mutex::default() })
     }
 
     /// Connections that had to wait for a place.
@@ -69,7 +73,7 @@ impl Places {
 /// A listening socket whose connections need places.
 #[derive(Debug)]
 pub(crate) struct Listener {
-    pub(crate) socket: TcpListener,
+    pub(crate) socket: Acceptor,
     pub(crate) places: Arc<Places>,
 }
 
@@ -78,7 +82,7 @@ impl Listener {
     pub(crate) async fn serve<F>(
         self,
         closing: impl Future<Output = ()>,
-        one: impl Fn(TcpStream, Place) -> F,
+        one: impl Fn(Accepted, Place) -> F,
     ) -> JoinSet<()>
     where
         F: Future<Output = ()> + Send + 'static,
@@ -101,10 +105,10 @@ impl Listener {
     }
 
     /// The next connection, however long there is no room for one.
-    async fn next(&self) -> (TcpStream, Place) {
+    async fn next(&self) -> (Accepted, Place) {
         let socket = loop {
             match self.socket.accept().await {
-                Ok((socket, _)) => break socket,
+                Ok(socket) => break socket,
                 // It is gone already.
                 Err(error) if error.kind() == std::io::ErrorKind::ConnectionAborted => {}
                 Err(error) => {
@@ -120,16 +124,25 @@ impl Listener {
 }
 
 #[cfg(test)]
+impl Places {
+    /// Without TLS.
+    fn of(all: u64) -> Arc<Self> {
+        Self::new("tests", all, PortTls::new("tests", &Default::default(), &Default::default(), &[]).unwrap())
+    }
+}
+
+#[cfg(test)]
 impl Listener {
     /// With more places than a test needs.
-    pub(crate) fn of(socket: TcpListener) -> Self {
-        Self { socket, places: Places::new("tests", 1 << 20) }
+    pub(crate) fn of(socket: tokio::net::TcpListener) -> Self {
+        Self { socket: socket.into(), places: Places::of(1 << 20) }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::{TcpListener, TcpStream};
     use tokio::sync::oneshot;
 
     use super::*;
@@ -138,10 +151,11 @@ mod tests {
     async fn who_finds_no_place_waits_until_another_one_leaves() {
         let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = socket.local_addr().unwrap();
-        let places = Places::new("tests", 2);
-        let listener = Listener { socket, places: Arc::clone(&places) };
+        let places = Places::of(2);
+        let listener = Listener { socket: socket.into(), places: Arc::clone(&places) };
         let (close, closing) = oneshot::channel::<()>();
-        let echo = |mut socket: TcpStream, place: Place| async move {
+        let echo = |accepted: Accepted, place: Place| async move {
+            let mut socket = accepted.open().await.unwrap();
             let mut byte = [0];
             while socket.read_exact(&mut byte).await.is_ok() {
                 socket.write_all(&byte).await.unwrap();

@@ -1,22 +1,29 @@
 //! The sockets of clients: gRPC and HTTP/1 on one port, and everything of a connection in one task.
 
+use std::convert::Infallible;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
-use axum::http::{Request, Response};
+use axum::http::{Request, Response, Version};
+use detcd_server::certificate::ClientCertificate;
 use detcd_server::config::Keepalive;
+use futures_util::future::Either;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tower_service::Service as _;
 
 use crate::transport::connection_limit::{Listener, Place};
+use crate::transport::grpc::{GrpcServices, is_grpc};
+use crate::transport::sockets::Accepted;
 use crate::transport::streams::{ConnectionTask, Graceful, StartedStreams};
+use crate::transport::takeover::Takeover;
+use crate::transport::unread_body;
 use crate::transport::write_buffer::BufferedSocket;
 
 /// For the head of an HTTP/1 request, and for the next one on a connection, as in etcd.
@@ -30,20 +37,63 @@ const STREAM_WINDOW_BYTES: u32 = 128 << 10;
 /// than half of this. Ten streams full of the smallest messages, of five bytes, are less, and forty full of usual ones: flow control holds those up before.
 const CONNECTION_WINDOW_BYTES: u32 = 128 << 20;
 
-/// What holds for each connection of HTTP/2.
+/// With a request that came by TLS.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Secured;
+
+/// What clients may speak on an address.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Speaks {
+    /// gRPC, and HTTP beside it.
+    Both,
+    /// gRPC alone. Who begins with HTTP/1 is cut off, as by etcd.
+    Grpc,
+    /// HTTP alone. Only by TLS can it be HTTP/2: in the clear that would be gRPC.
+    Http,
+}
+
+/// What holds for each connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Rules {
+    /// What is spoken.
+    pub(crate) speaks: Speaks,
     /// Streams that may be open at once.
     pub(crate) streams_max: u32,
     /// When a silent client is pinged, and given up.
     pub(crate) keepalive: Keepalive,
+    /// Whether a client is the user that its certificate names.
+    pub(crate) certificates_name_users: bool,
+}
+
+/// Who answers on an address.
+#[derive(Clone)]
+pub(crate) struct Answering {
+    /// Requests of gRPC, if it is spoken.
+    pub(crate) grpc: Option<Arc<GrpcServices>>,
+    /// All others.
+    pub(crate) http: Router,
+}
+
+impl Answering {
+    fn call(&self, request: Request<Body>) -> impl Future<Output = Result<Response<Body>, Infallible>> + Send + use<> {
+        match self.grpc.as_ref().filter(|_| is_grpc(&request)) {
+            Some(grpc) => {
+                let grpc = Arc::clone(grpc);
+                Either::Left(async move { Ok(grpc.answer(request).await) })
+            }
+            None => {
+                let mut http = self.http.clone();
+                Either::Right(unread_body::answer(request, move |request| http.call(request)))
+            }
+        }
+    }
 }
 
 /// Serves a listener until it is told to close, then lets connections come to their end.
-pub(crate) async fn serve(listener: Listener, router: Router, rules: Rules, closed: watch::Receiver<bool>) {
-    let router = router.with_state(());
+pub(crate) async fn serve(listener: Listener, answering: Answering, rules: Rules, closed: watch::Receiver<bool>) {
+    let answering = Answering { http: answering.http.with_state(()), ..answering };
     let until = until_closed(closed.clone());
-    let one = |socket, place| one((socket, place), router.clone(), rules, closed.clone());
+    let one = |socket, place| one((socket, place), answering.clone(), rules, closed.clone());
     let mut connections = listener.serve(until, one).await;
     while connections.join_next().await.is_some() {}
 }
@@ -55,12 +105,18 @@ pub(crate) async fn until_closed(mut closed: watch::Receiver<bool>) {
 }
 
 /// Serves one connection.
-async fn one((socket, _place): (TcpStream, Place), router: Router, rules: Rules, closed: watch::Receiver<bool>) {
-    // A reply held back for the client's delayed acknowledgement would cost 40 ms.
-    if let Err(error) = socket.set_nodelay(true) {
-        tracing::debug!(%error, "cannot turn off the delay of small packets");
-    }
-    let (begun, output) = (StartedStreams::default(), BufferedSocket::new(socket));
+async fn one((accepted, _place): (Accepted, Place), answering: Answering, rules: Rules, closed: watch::Receiver<bool>) {
+    let mut closing = pin!(until_closed(closed));
+    let opened = tokio::select! {
+        biased;
+        () = &mut closing => return,
+        opened = accepted.open() => opened,
+    };
+    let Some(socket) = opened else { return };
+    let is_secured = socket.is_secured();
+    let named = socket.common_name().filter(|_| rules.certificates_name_users);
+    let certificate = named.map(|name| ClientCertificate { common_name: name.into() });
+    let (begun, output) = (StartedStreams::default(), BufferedSocket::new(socket, rules.keepalive.client_interval));
     let mut builder = auto::Builder::new(begun.clone());
     builder.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_PATIENCE);
     builder
@@ -72,12 +128,34 @@ async fn one((socket, _place): (TcpStream, Place), router: Router, rules: Rules,
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .keep_alive_interval(Some(rules.keepalive.interval))
         .keep_alive_timeout(rules.keepalive.timeout);
-    let service = service_fn(move |request: Request<Incoming>| router.clone().call(request.map(Body::new)));
+    let builder = match rules.speaks {
+        Speaks::Grpc => builder.http2_only(),
+        Speaks::Http if !is_secured => builder.http1_only(),
+        Speaks::Both | Speaks::Http => builder,
+    };
+    let takeover = Takeover::default();
+    let offered = takeover.clone();
+    let service = service_fn(move |mut request: Request<Incoming>| {
+        if request.version() < Version::HTTP_2 {
+            request.extensions_mut().insert(offered.clone());
+        }
+        if is_secured {
+            request.extensions_mut().insert(Secured);
+        }
+        if let Some(certificate) = &certificate {
+            request.extensions_mut().insert(certificate.clone());
+        }
+        answering.call(request.map(Body::new))
+    });
     let connection = pin!(builder.serve_connection(TokioIo::new(output.clone()), service));
-    let closing = pin!(until_closed(closed));
-    if let Err(error) = ConnectionTask::new(connection, (begun, output), closing).await {
+    if let Err(error) = ConnectionTask::new(connection, (begun, output.clone()), closing).await {
         tracing::debug!(%error, "a client's connection ended");
+    } else if output.let_flush().await.is_ok()
+        && let Some(talk) = takeover.take()
+    {
+        talk(output.clone()).await;
     }
+    output.see_off().await;
 }
 
 impl<I, S, B> Graceful for auto::Connection<'_, I, S, StartedStreams>
@@ -98,7 +176,7 @@ where
 mod tests {
     use axum::routing::any;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
 
@@ -124,10 +202,11 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (_close, closed) = watch::channel(false);
-        let router = Router::new().route("/", any(async || "here"));
-        let keepalive = Keepalive { interval: Duration::from_secs(100), timeout: Duration::from_secs(100) };
-        let rules = Rules { streams_max: u32::MAX, keepalive };
-        tokio::spawn(serve(Listener::of(listener), router, rules, closed));
+        let answering = Answering { grpc: None, http: Router::new().route("/", any(async || "here")) };
+        let time = Duration::from_secs(100);
+        let keepalive = Keepalive { interval: time, timeout: time, client_interval: time };
+        let rules = Rules { speaks: Speaks::Both, streams_max: u32::MAX, keepalive, certificates_name_users: false };
+        tokio::spawn(serve(Listener::of(listener), answering, rules, closed));
         let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
         frame(&mut bytes, SETTINGS, 0, 0, &[]);
         for stream in 0..given_up {
@@ -146,6 +225,26 @@ mod tests {
                 return kind;
             }
         }
+    }
+
+    /// The last frame that a client gets which pings so often.
+    #[tokio::test]
+    async fn who_pings_too_often_is_told_why_it_has_to_go() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (_close, closed) = watch::channel(false);
+        let time = Duration::from_secs(100);
+        let keepalive = Keepalive { interval: time, timeout: time, client_interval: time };
+        let rules = Rules { speaks: Speaks::Both, streams_max: u32::MAX, keepalive, certificates_name_users: false };
+        tokio::spawn(serve(Listener::of(listener), Answering { grpc: None, http: Router::new() }, rules, closed));
+        let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
+        frame(&mut bytes, SETTINGS, 0, 0, &[]);
+        (0..4).for_each(|_| frame(&mut bytes, 6, 0, 0, &[7; 8]));
+        socket.write_all(&bytes).await.unwrap();
+        let mut answer = Vec::new();
+        let reading = tokio::time::timeout(Duration::from_secs(30), socket.read_to_end(&mut answer));
+        reading.await.expect("the connection ends").unwrap();
+        assert!(answer.ends_with(b"\0\0\0\x0btoo_many_pings"), "{}", answer.escape_ascii());
     }
 
     #[tokio::test]

@@ -5,21 +5,22 @@
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::Request;
-use axum::http::Response;
-use axum::middleware::Next;
+use axum::http::{Request, Response};
 
 const HEADER: &str = "grpc-timeout";
 const DIGITS_MAX: usize = 8;
 
 /// Answers within the client's time, or tells it that this is over.
-pub(crate) async fn within(request: Request, next: Next) -> Response<Body> {
-    let Some(patience) = request.headers().get(HEADER) else { return next.run(request).await };
+pub(crate) async fn within<F: Future<Output = Response<Body>>>(
+    request: Request<Body>,
+    answer: impl FnOnce(Request<Body>) -> F,
+) -> Response<Body> {
+    let Some(patience) = request.headers().get(HEADER) else { return answer(request).await };
     let Some(patience) = patience.to_str().ok().and_then(parse) else {
         let text = format!("malformed grpc-timeout: {}", String::from_utf8_lossy(patience.as_bytes()));
         return tonic::Status::internal(text).into_http();
     };
-    match tokio::time::timeout(patience, next.run(request)).await {
+    match tokio::time::timeout(patience, answer(request)).await {
         Ok(response) => response,
         Err(_) => tonic::Status::deadline_exceeded("context deadline exceeded").into_http(),
     }
@@ -45,18 +46,16 @@ fn parse(text: &str) -> Option<Duration> {
 
 #[cfg(test)]
 mod tests {
-    use axum::Router;
-    use axum::routing::any;
-    use tower::ServiceExt as _;
-
     use super::*;
 
     /// What a handler that takes two seconds answers to a client that waits as long as it says.
     async fn status(patience: &str) -> Option<String> {
-        let slow = any(async || tokio::time::sleep(Duration::from_secs(2)).await);
-        let router = Router::new().route("/", slow).layer(axum::middleware::from_fn(within));
+        let slow = |_| async {
+            tokio::time::sleep(Duration::from_secs(2)).await;
+            Response::default()
+        };
         let request = Request::builder().uri("/").header(HEADER, patience).body(Body::empty()).unwrap();
-        let response = router.oneshot(request).await.unwrap();
+        let response = within(request, slow).await;
         response.headers().get("grpc-status").map(|code| code.to_str().unwrap().to_owned())
     }
 

@@ -1,71 +1,133 @@
-//! Sockets: bound early, served late. Clients get gRPC and HTTP/1.1 on one port, members HTTP/1.1 on another.
+//! Sockets: bound early, served late. Clients get gRPC and HTTP/1.1 on one port or on two, members HTTP/1.1 on another, and who only watches the member a port of its own.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::Path;
 use std::sync::Arc;
 
 use axum::Router;
 use detcd_io::boot::machine::Connections;
-use detcd_io::boot::url::{Scheme, Url};
+use detcd_io::boot::url::Url;
 use detcd_io::store::backend::Backend;
+use detcd_proto::etcdserverpb::auth_server::AuthServer;
 use detcd_proto::etcdserverpb::cluster_server::ClusterServer;
 use detcd_proto::etcdserverpb::kv_server::KvServer;
 use detcd_proto::etcdserverpb::lease_server::LeaseServer;
 use detcd_proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use detcd_proto::etcdserverpb::watch_server::WatchServer;
 use detcd_proto::grpc_health_v1::health_server::HealthServer;
-use detcd_server::config::{Config, Sockets};
+use detcd_proto::v3electionpb::election_server::ElectionServer;
+use detcd_proto::v3lockpb::lock_server::LockServer;
+use detcd_server::config::tls::PortTls as AskedTls;
+use detcd_server::config::{Config, Sockets, Tls};
 use detcd_server::context::ServerContext;
+use detcd_server::grpc::auth::AuthService;
 use detcd_server::grpc::cluster::ClusterService;
+use detcd_server::grpc::election::ElectionService;
 use detcd_server::grpc::health::HealthService;
 use detcd_server::grpc::kv::KvService;
 use detcd_server::grpc::lease::LeaseService;
+use detcd_server::grpc::lock::LockService;
 use detcd_server::grpc::maintenance::MaintenanceService;
 use detcd_server::grpc::watch::WatchService;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tonic::service::Routes;
 
+use crate::access::Access;
+use crate::gateway;
 use crate::http;
 use crate::metrics::Metrics;
 use crate::peer::{self, Network};
 use crate::process::descriptors;
 use crate::run::Failure;
 use crate::transport::connection_limit::{Listener, Places};
-use crate::transport::connections;
-use crate::transport::sockets;
+use crate::transport::connections::{self, Answering, Speaks};
+use crate::transport::grpc::GrpcServices;
+use crate::transport::sockets::{self, Acceptor};
+use crate::transport::tls::PortTls;
 
 /// What gRPC adds to a request's own limit (etcd's overhead allowance).
 const GRPC_OVERHEAD_BYTES: usize = 512 * 1024;
 
 /// Sockets that are bound and not served yet.
 pub(crate) struct Bound {
-    pub(crate) clients: Vec<Listener>,
+    pub(crate) clients: Vec<ClientListener>,
+    /// Those for metrics and health alone.
+    pub(crate) monitors: Vec<Listener>,
     pub(crate) peers: Vec<Listener>,
-    /// The places of clients, and those of other members.
-    pub(crate) places: [Arc<Places>; 2],
+    /// The places of clients, of other members, and of those who watch the member, if they have a port.
+    pub(crate) places: Vec<Arc<Places>>,
+    /// TLS with other members.
+    pub(crate) peer_tls: Arc<PortTls>,
 }
+
+/// A socket for clients, and what they may speak there.
+pub(crate) type ClientListener = (Speaks, Listener);
+
+/// What is said of HTTP in the handshake with clients.
+const CLIENT_ALPN: &[&[u8]] = &[b"h2", b"http/1.1"];
 
 /// Binds every address that was asked for.
 pub(crate) async fn bind(config: &Config) -> Result<Bound, Failure> {
-    let Connections { clients, peers } = Connections::within(descriptors::limit());
-    let places = [Places::new("client", clients), Places::new("peer", peers)];
-    let peers = bind_all(&config.urls.listen_peer, config.sockets, &places[1])?;
-    let clients = bind_all(&config.urls.listen_client, config.sockets, &places[0])?;
-    Ok(Bound { clients, peers, places })
+    let (urls, options) = (&config.urls, &config.sockets);
+    let mut connections = Connections::within(descriptors::limit());
+    let Tls { client, peer, protocol } = &options.tls;
+    // etcd's members speak HTTP/1.1 with each other, and say nothing of it in the handshake.
+    let peer_tls = PortTls::new("peer", peer, protocol, &[]).map_err(Failure::Tls)?;
+    peer_tls.check_calls().map_err(Failure::Tls)?;
+    let client_tls = PortTls::new("client", client, protocol, CLIENT_ALPN).map_err(Failure::Tls)?;
+    let (monitors, monitor_places) = bind_monitors(config, &mut connections)?;
+    let client_places = Places::new("client", connections.clients, client_tls);
+    let peer_places = Places::new("peer", connections.peers, Arc::clone(&peer_tls));
+    let peers = bind_all(&urls.listen_peer, options, &peer_places)?;
+    let clients = bind_clients(config, &client_places)?;
+    let places = [client_places, peer_places].into_iter().chain(monitor_places).collect();
+    Ok(Bound { clients, monitors, peers, places, peer_tls })
 }
 
-fn bind_all(urls: &[Url], options: Sockets, places: &Arc<Places>) -> Result<Vec<Listener>, Failure> {
+/// The port for those who watch the member, if it was asked for. It has places of its own, and the certificate that clients are shown.
+fn bind_monitors(
+    config: &Config,
+    connections: &mut Connections,
+) -> Result<(Vec<Listener>, Option<Arc<Places>>), Failure> {
+    let (urls, tls) = (&config.urls.listen_metrics, &config.sockets.tls);
+    if urls.is_empty() {
+        return Ok((Vec::new(), None));
+    }
+    let asked = if urls.iter().any(|url| url.scheme().is_secure()) { tls.client.clone() } else { AskedTls::default() };
+    let tls = PortTls::new("metrics", &asked, &tls.protocol, CLIENT_ALPN).map_err(Failure::Tls)?;
+    let places = Places::new("metrics", connections.set_apart_monitors(), tls);
+    Ok((bind_all(urls, &config.sockets, &places)?, Some(places)))
+}
+
+fn bind_clients(config: &Config, places: &Arc<Places>) -> Result<Vec<ClientListener>, Failure> {
+    let (urls, options) = (&config.urls, &config.sockets);
+    let http = bind_all(&urls.listen_client_http, options, places)?;
+    // HTTP has left the other ones as soon as it has an address of its own.
+    let speaks = if http.is_empty() { Speaks::Both } else { Speaks::Grpc };
+    let clients = bind_all(&urls.listen_client, options, places)?.into_iter().map(|listener| (speaks, listener));
+    Ok(clients.chain(http.into_iter().map(|listener| (Speaks::Http, listener))).collect())
+}
+
+fn bind_all(urls: &[Url], options: &Sockets, places: &Arc<Places>) -> Result<Vec<Listener>, Failure> {
     let mut listeners = Vec::new();
     for url in urls {
-        let failure = |cause: String| Failure::Listener { address: url.authority().to_owned(), cause };
-        if url.scheme() != Scheme::Http {
-            return Err(failure("only http is built yet".to_owned()));
+        let network = if url.scheme().is_local() { "unix" } else { "tcp" };
+        let failure = |cause: String| Failure::Listener { network, address: url.authority().to_owned(), cause };
+        let is_secure = url.scheme().is_secure();
+        let listener = |socket: Acceptor| {
+            let socket = if is_secure { socket.secured(&places.tls) } else { socket };
+            Listener { socket, places: Arc::clone(places) }
+        };
+        if url.scheme().is_local() {
+            let socket = sockets::listen_at_path(Path::new(url.authority())).map_err(|error| failure(cause(&error)))?;
+            listeners.push(listener(socket));
+            continue;
         }
         let (address, other) = addresses(url).ok_or_else(|| failure("invalid port".to_owned()))?;
         let socket = sockets::listen(address, options).map_err(|error| failure(cause(&error)))?;
-        listeners.push(Listener { socket, places: Arc::clone(places) });
+        listeners.push(listener(socket));
         match other.map(|other| sockets::listen(other, options)) {
-            Some(Ok(socket)) => listeners.push(Listener { socket, places: Arc::clone(places) }),
+            Some(Ok(socket)) => listeners.push(listener(socket)),
             Some(Err(error)) if !sockets::has_no_ipv6(&error) => {
                 let (url, error) = (url.as_str(), cause(&error));
                 tracing::warn!(url, error, "localhost is served on IPv4 only");
@@ -106,7 +168,7 @@ impl Serving {
 
 /// Serves gRPC and HTTP to clients.
 pub(crate) fn serve_clients<B: Backend>(
-    listeners: Vec<Listener>,
+    listeners: Vec<ClientListener>,
     member: &ServerContext<B>,
     metrics: Metrics,
     config: &Config,
@@ -118,19 +180,60 @@ pub(crate) fn serve_clients<B: Backend>(
     let kv = KvServer::new(KvService::new(member.clone()));
     let maintenance = MaintenanceServer::new(MaintenanceService::new(member.clone()));
     let watch = WatchServer::new(WatchService::new(member.clone()));
-    let routes = Routes::new(kv.max_decoding_message_size(receive_max).max_encoding_message_size(send_max))
-        .add_service(ClusterServer::new(ClusterService::new(member.clone())).max_decoding_message_size(receive_max))
-        .add_service(watch.max_decoding_message_size(receive_max).max_encoding_message_size(send_max))
-        .add_service(LeaseServer::new(LeaseService::new(member.clone())).max_decoding_message_size(receive_max))
-        .add_service(maintenance.max_decoding_message_size(receive_max))
-        .add_service(HealthServer::new(HealthService::new(member.clone())));
-    let router = http::client_router(routes.into_axum_router(), member.clone(), metrics, receive_max);
-    let rules = connections::Rules { streams_max: config.limits.streams_max, keepalive: config.keepalive };
-    let mut tasks = JoinSet::new();
-    for listener in listeners {
-        tasks.spawn(connections::serve(listener, router.clone(), rules, closed.clone()));
+    let grpc = GrpcServices::new(Arc::clone(metrics.rpcs()), receive_max)
+        .with(kv.max_decoding_message_size(receive_max).max_encoding_message_size(send_max))
+        .with(AuthServer::new(AuthService::new(member.clone())).max_decoding_message_size(receive_max))
+        .with(ClusterServer::new(ClusterService::new(member.clone())).max_decoding_message_size(receive_max))
+        .with(watch.max_decoding_message_size(receive_max).max_encoding_message_size(send_max))
+        .with(LeaseServer::new(LeaseService::new(member.clone())).max_decoding_message_size(receive_max))
+        .with(maintenance.max_decoding_message_size(receive_max))
+        .with(LockServer::new(LockService::new(member.clone())).max_decoding_message_size(receive_max))
+        .with(ElectionServer::new(ElectionService::new(member.clone())).max_decoding_message_size(receive_max))
+        .with(HealthServer::new(HealthService::new(member.clone())));
+    let (grpc, mut tasks) = (Arc::new(grpc), JoinSet::new());
+    let access = Arc::new(Access::new(config.limits.browsers.clone()));
+    let json = || {
+        let member = member.clone();
+        gateway::router(Arc::clone(&grpc), Box::new(move || member.store().is_auth_enabled()))
+    };
+    let json = if config.limits.json_gateway { json() } else { Router::new() };
+    for (speaks, listener) in listeners {
+        let grpc = (speaks != Speaks::Http).then(|| Arc::clone(&grpc));
+        let http = match speaks {
+            Speaks::Grpc => http::no_router(),
+            Speaks::Both | Speaks::Http => {
+                let paths = (Arc::clone(&access), json.clone());
+                http::client_router(member.clone(), metrics.clone(), paths, grpc.clone())
+            }
+        };
+        tasks.spawn(connections::serve(listener, Answering { grpc, http }, rules(speaks, config), closed.clone()));
     }
     Serving { tasks }
+}
+
+/// Serves those who watch the member.
+pub(crate) fn serve_monitors<B: Backend>(
+    listeners: Vec<Listener>,
+    member: &ServerContext<B>,
+    metrics: &Metrics,
+    config: &Config,
+    closed: &watch::Receiver<bool>,
+) -> Serving {
+    let mut tasks = JoinSet::new();
+    for listener in listeners {
+        let answering = Answering { grpc: None, http: http::metrics_router(member.clone(), metrics.clone()) };
+        tasks.spawn(connections::serve(listener, answering, rules(Speaks::Http, config), closed.clone()));
+    }
+    Serving { tasks }
+}
+
+const fn rules(speaks: Speaks, config: &Config) -> connections::Rules {
+    connections::Rules {
+        speaks,
+        streams_max: config.limits.streams_max,
+        keepalive: config.limits.keepalive,
+        certificates_name_users: config.sockets.tls.client.names_users,
+    }
 }
 
 /// What other members may ask of a member that runs.

@@ -1,11 +1,19 @@
-//! Sockets and what is on them: nothing else knows that a connection is one of TCP.
+//! Sockets and what is on them. Only [`sockets`] knows what a connection is made of.
 
 pub(crate) mod chunked_body;
+pub(crate) mod compression;
 pub(crate) mod connection_limit;
 pub(crate) mod connections;
 pub(crate) mod deadline;
+pub(crate) mod dialer;
+pub(crate) mod grpc;
 pub(crate) mod listeners;
+pub(crate) mod local;
+mod pings;
 pub(crate) mod resolver;
 pub(crate) mod sockets;
 pub(crate) mod streams;
+pub(crate) mod takeover;
+pub(crate) mod tls;
+pub(crate) mod unread_body;
 pub(crate) mod write_buffer;

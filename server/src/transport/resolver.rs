@@ -5,16 +5,20 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout_at};
+use domain::resolv::StubResolver;
+use domain::resolv::stub::conf::ResolvConf;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// Names that are looked up at the same time. One more: it is not looked up.
 const NAMES_MAX: usize = 64;
+/// Names that one address may have.
+const NAMES_OF_ONE_MAX: usize = 256;
 /// Before a name that could not be found is asked for again, as in etcd.
 const PAUSE: Duration = Duration::from_secs(1);
 
@@ -22,8 +26,20 @@ const PAUSE: Duration = Duration::from_secs(1);
 type Answer = Option<Result<Vec<SocketAddr>, (io::ErrorKind, String)>>;
 
 /// The names that are being looked up. Clones share them.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Names(Arc<Mutex<BTreeMap<String, watch::Receiver<Answer>>>>);
+#[derive(Clone, Debug)]
+pub(crate) struct Names {
+    asked: Arc<Mutex<BTreeMap<String, watch::Receiver<Answer>>>>,
+    /// Places for addresses whose names are being looked up.
+    reverse: Arc<Semaphore>,
+    /// Who is asked for all names of an address; empty for the system's name servers of that time.
+    servers: Option<ResolvConf>,
+}
+
+impl Default for Names {
+    fn default() -> Self {
+        Self { asked: Arc::default(), reverse: Arc::new(Semaphore::new(NAMES_MAX)), servers: None }
+    }
+}
 
 impl Names {
     /// The addresses of a `host:port`, if they are known in time.
@@ -43,6 +59,29 @@ impl Names {
         };
         let found = answer.unwrap_or_else(|| Err((io::ErrorKind::Other, "the lookup ended".to_owned())));
         found.map_err(|(kind, text)| io::Error::new(kind, format!("cannot look up {place}: {text}")))
+    }
+
+    /// The name of an address, if it has one and that is known in time. The system's lookup knows the hosts file, but tells one name only.
+    pub(crate) async fn name_of(&self, address: IpAddr, patience: Duration) -> Option<String> {
+        let (tell, answer) = tokio::sync::oneshot::channel();
+        let place = Arc::clone(&self.reverse).try_acquire_owned().ok()?;
+        let looking = move || {
+            // Nobody may wait any longer.
+            let _ = tell.send(dns_lookup::lookup_addr(&address).ok());
+            drop(place);
+        };
+        thread::Builder::new().name("detcd-name".to_owned()).spawn(looking).ok()?;
+        let name = timeout(patience, answer).await.ok()?.ok()??;
+        // What has no name is answered by its address.
+        Some(name.trim_end_matches('.').to_owned()).filter(|name| name.parse::<IpAddr>().is_err())
+    }
+
+    /// The names of an address that a name server tells in time.
+    pub(crate) async fn names_of(&self, address: IpAddr, patience: Duration) -> Vec<String> {
+        let Ok(_place) = self.reverse.try_acquire() else { return Vec::new() };
+        let resolver = StubResolver::from_conf(self.servers.clone().unwrap_or_default());
+        let Ok(Ok(found)) = timeout(patience, resolver.lookup_addr(address)).await else { return Vec::new() };
+        found.iter().take(NAMES_OF_ONE_MAX).map(|name| name.to_string()).collect()
     }
 
     /// One address for each `host:port` that has one. As long as there is time, a name that is not there is asked for again: that of a container may appear only after its start.
@@ -85,15 +124,61 @@ impl Names {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, watch::Receiver<Answer>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.asked.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
+    use domain::resolv::stub::conf::{ServerConf, Transport};
+    use tokio::net::UdpSocket;
+
     use super::*;
 
     const PATIENCE: Duration = Duration::from_secs(20);
+
+    impl Names {
+        /// Asks a name server on this machine that gives every address all of these names.
+        pub(crate) async fn told(names: &'static [&'static str]) -> Self {
+            let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+            let mut conf = ResolvConf::new();
+            conf.servers.push(ServerConf::new(socket.local_addr().unwrap(), Transport::UdpTcp));
+            conf.finalize();
+            tokio::spawn(async move {
+                let mut asked = [0; 1232];
+                loop {
+                    let (len, from) = socket.recv_from(&mut asked).await.unwrap();
+                    socket.send_to(&answer(&asked[..len], names), from).await.unwrap();
+                }
+            });
+            Self { servers: Some(conf), ..Self::default() }
+        }
+    }
+
+    /// The answer to a question for PTR records.
+    fn answer(asked: &[u8], names: &[&str]) -> Vec<u8> {
+        const HEAD: usize = 12;
+        let name = asked[HEAD..].iter().position(|byte| *byte == 0).unwrap() + 1;
+        let mut answer = asked[..HEAD + name + 4].to_vec();
+        answer[2..HEAD].copy_from_slice(&[0x81, 0x80, 0, 1, 0, u8::try_from(names.len()).unwrap(), 0, 0, 0, 0]);
+        for name in names {
+            let labels =
+                name.split('.').flat_map(|label| [&[u8::try_from(label.len()).unwrap()], label.as_bytes()].concat());
+            let name: Vec<u8> = labels.chain([0]).collect();
+            // Of the name that was asked for, of kind PTR, in the internet, for a minute.
+            answer.extend([0xc0, 0x0c, 0, 12, 0, 1, 0, 0, 0, 60, 0, u8::try_from(name.len()).unwrap()]);
+            answer.extend(name);
+        }
+        answer
+    }
+
+    #[tokio::test]
+    async fn a_name_server_tells_all_names_of_an_address() {
+        let names = Names::told(&["m0.clients.example", "m0.peers.example"]).await;
+        let found = names.names_of("192.0.2.1".parse().unwrap(), PATIENCE).await;
+        assert_eq!(found, ["m0.clients.example", "m0.peers.example"]);
+        assert!(Names::told(&[]).await.names_of("2001:db8::1".parse().unwrap(), PATIENCE).await.is_empty());
+    }
 
     #[tokio::test]
     async fn addresses_need_no_lookup_and_names_get_one() {

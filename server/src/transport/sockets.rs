@@ -1,14 +1,25 @@
-//! TCP as programs in Go have it: listeners that take both families, and connections that notice when the other side is gone.
+//! Sockets as programs in Go have them: listeners that take both families of TCP, or a path of the file system, and connections that notice when the other side is gone.
+//!
+//! Nothing else knows what a connection is made of: it is read from and written to.
 
-use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::io::{self, IoSlice};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::Path;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use detcd_server::config::Sockets;
 use nix::errno::Errno;
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixStream};
 use tokio::time::{Instant, timeout_at};
+use tokio_rustls::TlsStream;
+
+use super::local::{self, LocalListener};
+use super::tls::{self, PortTls};
 
 /// After so much silence the other side is asked whether it is there, and given up when it has left nine questions unanswered. Without it, whoever vanishes without a word keeps its connection for ever.
 const KEEPALIVE: TcpKeepalive =
@@ -16,8 +27,153 @@ const KEEPALIVE: TcpKeepalive =
 /// Connections that wait to be taken: the system lowers it to its own bound (`net.core.somaxconn`).
 const BACKLOG: i32 = i32::MAX;
 
+/// A connection with a client or another member.
+#[derive(Debug)]
+pub(crate) enum Connection {
+    /// By the network.
+    Tcp(TcpStream),
+    /// By a socket in the file system.
+    Local(UnixStream),
+    /// By TLS over one of these, after the handshake.
+    Tls(Box<TlsStream<Self>>),
+}
+
+/// What all kinds of connections can do.
+trait Duplex: AsyncRead + AsyncWrite + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Unpin> Duplex for T {}
+
+impl From<TcpStream> for Connection {
+    /// Every message leaves at once: a reply held back for the other side's delayed acknowledgement would cost 40 ms.
+    fn from(socket: TcpStream) -> Self {
+        if let Err(error) = socket.set_nodelay(true) {
+            tracing::debug!(%error, "cannot turn off the delay of small packets");
+        }
+        Self::Tcp(socket)
+    }
+}
+
+impl Connection {
+    /// The same by TLS with the member at `host`.
+    pub(crate) async fn secured(self, tls: &PortTls, host: &str) -> io::Result<Self> {
+        match self {
+            secured @ Self::Tls(_) => Ok(secured),
+            plain => Ok(Self::Tls(Box::new(tls.call(plain, host).await?))),
+        }
+    }
+
+    /// Whether it goes by TLS.
+    pub(crate) const fn is_secured(&self) -> bool {
+        matches!(self, Self::Tls(_))
+    }
+
+    /// The common name in the certificate of the other side; `None` without a certificate.
+    pub(crate) fn common_name(&self) -> Option<String> {
+        match self {
+            Self::Tcp(_) | Self::Local(_) => None,
+            Self::Tls(stream) => tls::common_name(stream),
+        }
+    }
+
+    fn duplex(self: Pin<&mut Self>) -> Pin<&mut dyn Duplex> {
+        match self.get_mut() {
+            Self::Tcp(socket) => Pin::new(socket),
+            Self::Local(socket) => Pin::new(socket),
+            Self::Tls(stream) => Pin::new(&mut **stream),
+        }
+    }
+}
+
+impl AsyncRead for Connection {
+    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.duplex().poll_read(context, into)
+    }
+}
+
+impl AsyncWrite for Connection {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.duplex().poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.duplex().poll_write_vectored(context, parts)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    /// What was written may still wait to be sent, if it goes by TLS.
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.duplex().poll_flush(context)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.duplex().poll_shutdown(context)
+    }
+}
+
+/// An address that is listened on.
+#[derive(Debug)]
+pub(crate) struct Acceptor {
+    socket: Listening,
+    /// For those who must speak TLS.
+    tls: Option<Arc<PortTls>>,
+}
+
+#[derive(Debug)]
+enum Listening {
+    Tcp(TcpListener),
+    Local(LocalListener),
+}
+
+/// Somebody who has connected and said nothing yet.
+#[derive(Debug)]
+pub(crate) struct Accepted {
+    socket: Connection,
+    from: SocketAddr,
+    tls: Option<Arc<PortTls>>,
+}
+
+/// Who comes by a socket in the file system is on this machine.
+const HERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+
+impl Acceptor {
+    /// From now on everybody must speak TLS.
+    pub(crate) fn secured(self, tls: &Arc<PortTls>) -> Self {
+        Self { tls: Some(Arc::clone(tls)), ..self }
+    }
+
+    /// The next one who connects.
+    pub(crate) async fn accept(&self) -> io::Result<Accepted> {
+        let (socket, from) = match &self.socket {
+            Listening::Tcp(listener) => listener.accept().await.map(|(socket, from)| (socket.into(), from))?,
+            Listening::Local(listener) => (Connection::Local(listener.socket.accept().await?.0), HERE),
+        };
+        Ok(Accepted { socket, from, tls: self.tls.clone() })
+    }
+}
+
+impl Accepted {
+    /// The connection, after a handshake if there has to be one; `None` if that came to nothing.
+    pub(crate) async fn open(self) -> Option<Connection> {
+        match self.tls {
+            Some(tls) => Some(Connection::Tls(Box::new(tls.accept(self.socket, self.from).await?))),
+            None => Some(self.socket),
+        }
+    }
+}
+
+/// Listens at a path of the file system.
+pub(crate) fn listen_at_path(path: &Path) -> io::Result<Acceptor> {
+    Ok(Acceptor { socket: Listening::Local(local::listen(path)?), tls: None })
+}
+
 /// Listens at an address. One that means all of them, `0.0.0.0` or `[::]`, takes IPv4 and IPv6.
-pub(crate) fn listen(address: SocketAddr, options: Sockets) -> io::Result<TcpListener> {
+pub(crate) fn listen(address: SocketAddr, options: &Sockets) -> io::Result<Acceptor> {
     if !address.ip().is_unspecified() {
         return listen_at(address, options);
     }
@@ -33,7 +189,7 @@ pub(crate) fn has_no_ipv6(error: &io::Error) -> bool {
     matches!(code, Some(Errno::EAFNOSUPPORT | Errno::EADDRNOTAVAIL))
 }
 
-fn listen_at(address: SocketAddr, options: Sockets) -> io::Result<TcpListener> {
+fn listen_at(address: SocketAddr, options: &Sockets) -> io::Result<Acceptor> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     if address.is_ipv6() {
         socket.set_only_v6(!address.ip().is_unspecified())?;
@@ -46,20 +202,24 @@ fn listen_at(address: SocketAddr, options: Sockets) -> io::Result<TcpListener> {
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
-    TcpListener::from_std(socket.into())
+    TcpListener::from_std(socket.into()).map(Acceptor::from)
 }
 
-/// Connects to the first of these addresses that answers. Each gets its part of the time, so that one that is silent does not hide the next.
-pub(crate) async fn connect(addresses: &[SocketAddr], patience: Duration) -> io::Result<TcpStream> {
+/// Connects to the first of these addresses that answers, if asked for from an address of this machine. Each gets its part of the time, so that one that is silent does not hide the next.
+pub(crate) async fn connect(
+    addresses: &[SocketAddr],
+    from: Option<IpAddr>,
+    patience: Duration,
+) -> io::Result<Connection> {
     let end = Instant::now() + patience;
     let mut last = io::Error::new(io::ErrorKind::AddrNotAvailable, "the name has no address");
     for (address, left) in addresses.iter().zip((1..=addresses.len()).rev()) {
         let now = Instant::now();
         let part = end.saturating_duration_since(now) / u32::try_from(left).unwrap_or(u32::MAX);
-        match timeout_at(now + part, TcpStream::connect(address)).await {
+        match timeout_at(now + part, connect_from(from, *address)).await {
             Ok(Ok(socket)) => {
                 SockRef::from(&socket).set_tcp_keepalive(&KEEPALIVE)?;
-                return Ok(socket);
+                return Ok(socket.into());
             }
             Ok(Err(error)) => last = error,
             Err(_) => last = io::Error::new(io::ErrorKind::TimedOut, "it did not connect in time"),
@@ -68,29 +228,66 @@ pub(crate) async fn connect(addresses: &[SocketAddr], patience: Duration) -> io:
     Err(last)
 }
 
+/// Connects to a path of the file system.
+pub(crate) async fn connect_to_path(path: &Path, patience: Duration) -> io::Result<Connection> {
+    let connecting = tokio::time::timeout(patience, UnixStream::connect(path));
+    Ok(Connection::Local(connecting.await.map_err(|_| io::ErrorKind::TimedOut)??))
+}
+
+async fn connect_from(from: Option<IpAddr>, address: SocketAddr) -> io::Result<TcpStream> {
+    let Some(from) = from else { return TcpStream::connect(address).await };
+    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    socket.bind((from, 0).into())?;
+    socket.connect(address).await
+}
+
+impl From<TcpListener> for Acceptor {
+    fn from(socket: TcpListener) -> Self {
+        Self { socket: Listening::Tcp(socket), tls: None }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    impl Acceptor {
+        fn address(&self) -> SocketAddr {
+            match &self.socket {
+                Listening::Tcp(socket) => socket.local_addr().unwrap(),
+                Listening::Local(_) => panic!("it has a path"),
+            }
+        }
+    }
+
+    /// Both ends of a connection.
+    fn ends(connection: Connection) -> [SocketAddr; 2] {
+        let Connection::Tcp(socket) = connection else { panic!("{connection:?}") };
+        [socket.local_addr().unwrap(), socket.peer_addr().unwrap()]
+    }
+
     #[tokio::test]
     async fn an_address_that_refuses_does_not_hide_the_next() {
-        let listener = listen("127.0.0.1:0".parse().unwrap(), Sockets::default()).unwrap();
-        let here = listener.local_addr().unwrap();
-        let gone = listen("127.0.0.1:0".parse().unwrap(), Sockets::default()).unwrap().local_addr().unwrap();
+        let listener = listen("127.0.0.1:0".parse().unwrap(), &Sockets::default()).unwrap();
+        let here = listener.address();
+        let gone = listen("127.0.0.1:0".parse().unwrap(), &Sockets::default()).unwrap().address();
         let patience = Duration::from_secs(20);
-        let socket = connect(&[gone, here], patience).await.unwrap();
-        assert_eq!(socket.peer_addr().unwrap(), here);
-        assert_eq!(connect(&[gone], patience).await.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
-        assert_eq!(connect(&[], patience).await.unwrap_err().kind(), io::ErrorKind::AddrNotAvailable);
+        let socket = connect(&[gone, here], None, patience).await.unwrap();
+        assert_eq!(ends(socket)[1], here);
+        assert_eq!(connect(&[gone], None, patience).await.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
+        assert_eq!(connect(&[], None, patience).await.unwrap_err().kind(), io::ErrorKind::AddrNotAvailable);
+        let from = IpAddr::from([127, 0, 0, 7]);
+        let socket = connect(&[here], Some(from), patience).await.unwrap();
+        assert_eq!(ends(socket)[0].ip(), from);
     }
 
     #[tokio::test]
     async fn a_port_is_shared_only_by_those_who_ask_for_it() {
         let shared = Sockets { reuse_port: true, ..Sockets::default() };
-        let first = listen("127.0.0.1:0".parse().unwrap(), shared).unwrap();
-        let address = first.local_addr().unwrap();
-        let refused = listen(address, Sockets::default()).unwrap_err();
+        let first = listen("127.0.0.1:0".parse().unwrap(), &shared).unwrap();
+        let address = first.address();
+        let refused = listen(address, &Sockets::default()).unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::AddrInUse);
-        listen(address, shared).unwrap();
+        listen(address, &shared).unwrap();
     }
 }

@@ -145,6 +145,7 @@ impl<'a, C: Graceful, U: Future<Output = ()>> ConnectionTask<'a, C, U> {
             self.streams.of.extend(begun.drain(..));
             self.streams.waker.wake_by_ref();
         }
+        self.output.set_streams(self.streams.of.len());
         Poll::Pending
     }
 
@@ -191,6 +192,7 @@ mod tests {
     use std::future::poll_fn;
     use std::pin::pin;
     use std::sync::atomic::AtomicUsize;
+    use std::time::Duration;
 
     use tokio::net::{TcpListener, TcpStream};
     use tokio::sync::oneshot;
@@ -231,7 +233,8 @@ mod tests {
         let (of, counted) = (begun.clone(), Arc::clone(&polled));
         let connection = pin!(Connection { begun: of, streams, polled: counted, is_closed: false });
         let closing = pin!(async move { until.await.unwrap() });
-        let together = ConnectionTask::new(connection, (begun, BufferedSocket::new(socket)), closing);
+        let together =
+            ConnectionTask::new(connection, (begun, BufferedSocket::new(socket.into(), Duration::ZERO)), closing);
         assert_eq!(together.await, "closed");
         polled.load(SeqCst)
     }

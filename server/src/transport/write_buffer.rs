@@ -1,31 +1,71 @@
 //! What a connection writes in one turn, gathered into one write.
 //!
 //! h2 hands over every frame of more than 256 bytes apart, and flushes before the next one. Here frames wait in a buffer until the connection's turn is over, or the buffer is full.
+//! Once HTTP is over, nobody takes turns any more, and what is flushed leaves.
 
+use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
+
+use crate::transport::pings::Pings;
+use crate::transport::sockets::Connection;
 
 /// What waits at most.
 const GATHERED_MAX: usize = 64 * 1024;
 
+/// How long a client that was sent away may take to go.
+const FAREWELL: Duration = Duration::from_secs(1);
+
 /// A socket whose writes wait for [`BufferedSocket::poll_send`].
 #[derive(Clone)]
-pub(crate) struct BufferedSocket(Arc<Mutex<Shared>>);
+pub(crate) struct BufferedSocket {
+    shared: Arc<Mutex<Shared>>,
+    /// Streams that are open.
+    streams: Arc<AtomicUsize>,
+}
 
 struct Shared {
-    socket: TcpStream,
+    socket: Connection,
     waiting: BytesMut,
+    pings: Pings,
+    /// Whether the client pinged too often, and was told to go.
+    is_leaving: bool,
+    /// Whether a flush is one.
+    flushes: bool,
 }
 
 impl BufferedSocket {
-    pub(crate) fn new(socket: TcpStream) -> Self {
-        Self(Arc::new(Mutex::new(Shared { socket, waiting: BytesMut::new() })))
+    /// Who has a stream open may ping as often as `least` says.
+    pub(crate) fn new(socket: Connection, least: Duration) -> Self {
+        let pings = Pings::new(least);
+        let shared = Shared { socket, waiting: BytesMut::new(), pings, is_leaving: false, flushes: false };
+        Self { shared: Arc::new(Mutex::new(shared)), streams: Arc::default() }
+    }
+
+    /// So many streams are open.
+    pub(crate) fn set_streams(&self, streams: usize) {
+        self.streams.store(streams, Ordering::Relaxed);
+    }
+
+    /// Gives a client that was sent away the time to read why: a connection that is closed on unread bytes takes back what was said last.
+    pub(crate) async fn see_off(self) {
+        if !self.lock().is_leaving {
+            return;
+        }
+        let mut bytes = [0; 1024];
+        let mut is_there = |context: &mut Context<'_>| {
+            let mut into = ReadBuf::new(&mut bytes);
+            let read = ready!(Pin::new(&mut self.lock().socket).poll_read(context, &mut into));
+            Poll::Ready(read.is_ok() && !into.filled().is_empty())
+        };
+        let _ = tokio::time::timeout(FAREWELL, async { while poll_fn(&mut is_there).await {} }).await;
     }
 
     /// Sends what waits. Ready: nothing waits any more.
@@ -36,8 +76,17 @@ impl BufferedSocket {
         self.lock().poll_send(context)
     }
 
+    /// Sends what waits, and from now on whatever is flushed. hyper leaves the last answer to a client that asked for another protocol, be it a refusal, to who goes on.
+    ///
+    /// # Errors
+    /// The other side is gone.
+    pub(crate) async fn let_flush(&self) -> io::Result<()> {
+        self.lock().flushes = true;
+        poll_fn(|context| self.poll_send(context)).await
+    }
+
     fn lock(&self) -> MutexGuard<'_, Shared> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -52,13 +101,27 @@ impl Shared {
         }
         // An idle connection holds no buffer.
         self.waiting = BytesMut::new();
-        Poll::Ready(Ok(()))
+        // By TLS, the last records may still wait for the other side.
+        Pin::new(&mut self.socket).poll_flush(context)
     }
 }
 
 impl AsyncRead for BufferedSocket {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.lock().socket).poll_read(context, into)
+        let mut shared = self.lock();
+        if !shared.is_leaving {
+            let before = into.filled().len();
+            ready!(Pin::new(&mut shared.socket).poll_read(context, into))?;
+            let streams = self.streams.load(Ordering::Relaxed);
+            let Some(farewell) = shared.pings.on_received(&into.filled()[before..], streams) else {
+                return Poll::Ready(Ok(()));
+            };
+            into.set_filled(before);
+            shared.waiting.extend_from_slice(&farewell);
+            shared.is_leaving = true;
+        }
+        ready!(shared.poll_send(context))?;
+        Poll::Ready(Err(io::Error::other("the client pings too often")))
     }
 }
 
@@ -78,9 +141,17 @@ impl AsyncWrite for BufferedSocket {
             ready!(shared.poll_send(context))?;
         }
         if GATHERED_MAX < bytes {
-            return Pin::new(&mut shared.socket).poll_write_vectored(context, slices);
+            let written = ready!(Pin::new(&mut shared.socket).poll_write_vectored(context, slices))?;
+            let mut left = written;
+            for slice in slices {
+                let part = left.min(slice.len());
+                shared.pings.on_sent(&slice[..part]);
+                left -= part;
+            }
+            return Poll::Ready(Ok(written));
         }
         for slice in slices {
+            shared.pings.on_sent(slice);
             shared.waiting.extend_from_slice(slice);
         }
         Poll::Ready(Ok(bytes))
@@ -90,9 +161,10 @@ impl AsyncWrite for BufferedSocket {
         true
     }
 
-    /// What waits is sent at the end of the turn.
-    fn poll_flush(self: Pin<&mut Self>, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
+    /// What waits is sent at the end of the turn, if there are any.
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut shared = self.lock();
+        if shared.flushes { shared.poll_send(context) } else { Poll::Ready(Ok(())) }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -104,11 +176,10 @@ impl AsyncWrite for BufferedSocket {
 
 #[cfg(test)]
 mod tests {
-    use std::future::poll_fn;
     use std::io::Read as _;
 
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
 
@@ -116,7 +187,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let far = TcpStream::connect(listener.local_addr().unwrap());
         let (near, far) = tokio::join!(listener.accept(), far);
-        (BufferedSocket::new(near.unwrap().0), far.unwrap())
+        (BufferedSocket::new(near.unwrap().0.into(), Duration::ZERO), far.unwrap())
     }
 
     async fn send(gathered: &BufferedSocket) {
@@ -137,6 +208,12 @@ mod tests {
         far.set_nonblocking(false).unwrap();
         assert_eq!(far.read(&mut buffer).unwrap(), 9);
         assert_eq!(&buffer[..9], b"one, two!");
+        near.write_all(b"the last, ").await.unwrap();
+        near.let_flush().await.unwrap();
+        near.write_all(b"and more").await.unwrap();
+        near.flush().await.unwrap();
+        far.read_exact(&mut buffer[..18]).unwrap();
+        assert_eq!(&buffer[..18], b"the last, and more");
     }
 
     #[tokio::test]

@@ -3,9 +3,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use detcd_core::watch::{Create, StreamId};
+use detcd_core::watch::StreamId;
 use detcd_io::limits;
 use tokio::sync::{Semaphore, mpsc};
+
+use crate::auth::JudgedWatch;
 
 use super::outbox::{Counts, Credit, Line, Outbox, OutboxSize};
 
@@ -22,7 +24,7 @@ pub(super) enum StreamCommand {
     /// To be there.
     Open { outbox: Arc<Outbox>, wants_leader: bool },
     /// A watcher.
-    Create(Create, Credit),
+    Create(JudgedWatch, Credit),
     /// A watcher less.
     Cancel(i64, Credit),
     /// To know how far its watchers are.
@@ -74,7 +76,7 @@ impl FanoutHandle {
 }
 
 impl WatchStreamHandle {
-    pub(crate) async fn create(&self, create: Create) -> Result<(), FanoutStopped> {
+    pub(crate) async fn create(&self, create: JudgedWatch) -> Result<(), FanoutStopped> {
         let credit = self.credit().await?;
         self.ask(StreamCommand::Create(create, credit)).await
     }

@@ -4,9 +4,10 @@
 //! bounded chunks between two looks at the news, answers requests, and ticks. A stream whose client does not read costs the others nothing: its outbox is full,
 //! its watchers lag, and when it drains they go on at their cursors.
 //!
-//! Reading order: [`handle`] (what services use), [`outbox`] (one stream's queue), this file. The rules are [`detcd_core::watch`].
+//! Reading order: [`handle`] (what services use), [`outbox`] (one stream's queue), this file; `local` has watchers of the server's own. The rules are [`detcd_core::watch`].
 
 pub mod handle;
+pub(crate) mod local;
 pub mod outbox;
 mod pacing;
 
@@ -22,6 +23,7 @@ use detcd_io::entropy::Entropy;
 use detcd_io::fault::Fault;
 use detcd_io::handle::DriverHandle;
 use detcd_io::limits;
+use detcd_io::mutants::mutated;
 use detcd_io::store::Store;
 use detcd_io::store::backend::Backend;
 use detcd_io::store::history::{ChunkSize, HistoryRead, Step};
@@ -29,12 +31,15 @@ use detcd_io::store::recent_revisions::RevisionsSince;
 use tokio::sync::mpsc;
 
 use self::handle::{FanoutHandle, StreamCommand, StreamRequest};
-use self::outbox::{Line, Message, Outbox, OutboxSize};
+use self::outbox::{Line, Message, Outbox, OutboxSize, WatchRefusal};
 use self::pacing::CatchUpPacing;
 use crate::status::Refused;
 
 /// Looks for a leader that must fail before streams that want one end (etcd's number).
 const LEADERLESS_MAX: u32 = 3;
+
+/// The part of a chunk that laggards get while much waits for clients already.
+const CROWDED_PART: usize = limits::WATCH_CHUNK_BYTES / limits::WATCH_STEP_BYTES;
 
 /// Revisions that are taken from the store's log at once.
 const LOOK: usize = 16;
@@ -51,9 +56,6 @@ pub struct Settings {
     pub election: Duration,
     /// What it may use.
     pub limits: Limits,
-    /// The known bug that it carries, in builds that prove the checkers can fail.
-    #[cfg(mutants)]
-    pub mutant: Option<detcd_core::watch::Mutant>,
 }
 
 /// What the fan-out may use. The defaults are the bounds of [`limits`]; simulations use smaller ones.
@@ -65,6 +67,8 @@ pub struct Limits {
     pub outbox: OutboxSize,
     /// What laggards are given at once.
     pub chunk: ChunkSize,
+    /// Bytes that wait for the clients of all streams, from which on laggards are given a sixteenth at once.
+    pub waiting_bytes: usize,
     /// Bytes at which a response is cut for who wants that. `None`: where etcd cuts, half a megabyte beyond the largest request.
     pub fragment_bytes: Option<usize>,
 }
@@ -75,6 +79,7 @@ impl Default for Limits {
             recent_bytes: limits::WATCH_RECENT_BYTES_MAX,
             outbox: OutboxSize { bytes: limits::WATCH_STREAM_BYTES_MAX, messages: limits::WATCH_STREAM_MESSAGES_MAX },
             chunk: ChunkSize { rows: limits::WATCH_CHUNK_ROWS, bytes: limits::WATCH_CHUNK_BYTES },
+            waiting_bytes: limits::WATCH_WAITING_BYTES,
             fragment_bytes: None,
         }
     }
@@ -83,7 +88,7 @@ impl Default for Limits {
 /// The owner of all watchers.
 pub struct Fanout<B> {
     store: Store<B>,
-    asker: DriverHandle,
+    driver: DriverHandle,
     watchers: Watchers,
     streams: BTreeMap<StreamId, Client>,
     /// When streams with watchers that want reports are due.
@@ -136,7 +141,7 @@ impl<B: Backend> Fanout<B> {
     #[must_use]
     pub fn new(
         store: Store<B>,
-        asker: DriverHandle,
+        driver: DriverHandle,
         dice: Entropy,
         settings: Settings,
         faults: mpsc::Sender<Fault>,
@@ -147,7 +152,7 @@ impl<B: Backend> Fanout<B> {
         let fanout = Self {
             watchers: Watchers::new(store.current()),
             store,
-            asker,
+            driver,
             streams: BTreeMap::new(),
             ticks: BTreeSet::new(),
             leader: LeaderCheck::default(),
@@ -271,7 +276,10 @@ impl<B: Backend> Fanout<B> {
                 // In this order: the compaction may not lie beyond what the watcher starts from.
                 let compacted = self.store.compacted();
                 let current = self.store.current();
-                match self.watchers.create(stream, create, current, compacted) {
+                let created = create.into_inner().map_err(WatchRefusal::Denied).and_then(|create| {
+                    self.watchers.create(stream, create, current, compacted).map_err(WatchRefusal::Invalid)
+                });
+                match created {
                     Ok(created) => {
                         outbox.answer(Message::Created { id: created.id, revision: current }, credit);
                         if let Some(compacted) = created.compacted {
@@ -300,10 +308,6 @@ impl<B: Backend> Fanout<B> {
     fn open(&mut self, stream: StreamId, outbox: Arc<Outbox>, wants_leader: bool) {
         if self.streams.is_empty() {
             self.watchers = Watchers::new(self.store.keep_news(self.settings.limits.recent_bytes));
-            #[cfg(mutants)]
-            {
-                self.watchers.mutant = self.settings.mutant;
-            }
         }
         self.watchers.open(stream);
         let nanos = u64::try_from(self.settings.progress_interval.as_nanos()).unwrap_or(u64::MAX);
@@ -335,8 +339,7 @@ impl<B: Backend> Fanout<B> {
         if now < self.steps.news_due {
             return;
         }
-        #[cfg(mutants)]
-        if self.settings.mutant == Some(detcd_core::watch::Mutant::FollowersWait) && self.watchers.slow() > 0 {
+        if mutated!(FollowersWait) && self.watchers.slow() > 0 {
             self.steps.news_due = now + Duration::from_millis(1);
             return;
         }
@@ -394,15 +397,7 @@ impl<B: Backend> Fanout<B> {
             Some(reading) => reading,
             None => {
                 let Some(from) = self.watchers.wanted() else { return Ok(()) };
-                let chunk = self.settings.limits.chunk;
-                #[cfg(mutants)]
-                let chunk = match self.settings.mutant {
-                    Some(detcd_core::watch::Mutant::ChunkUnbounded) => {
-                        ChunkSize { rows: usize::MAX, bytes: usize::MAX }
-                    }
-                    _ => chunk,
-                };
-                HistoryRead::new(&self.store, from, self.watchers.position(), chunk)
+                HistoryRead::new(&self.store, from, self.watchers.position(), self.chunk_size())
             }
         };
         match reading.advance()? {
@@ -412,6 +407,16 @@ impl<B: Backend> Fanout<B> {
             Step::Compacted => {}
         }
         Ok(())
+    }
+
+    /// How much laggards are given at once. etcd gives a thousand revisions however large they are; here less, while much waits for clients. What a stream has taken out of its outbox is not counted.
+    fn chunk_size(&self) -> ChunkSize {
+        if mutated!(ChunkUnbounded) {
+            return ChunkSize { rows: usize::MAX, bytes: usize::MAX };
+        }
+        let Limits { chunk, waiting_bytes, .. } = self.settings.limits;
+        let is_crowded = waiting_bytes as u64 <= self.line.counts.pending_bytes.load(Ordering::Relaxed);
+        ChunkSize { bytes: if is_crowded { chunk.bytes / CROWDED_PART } else { chunk.bytes }, ..chunk }
     }
 
     /// Sets the next tick of a stream that has watchers to report on.
@@ -451,7 +456,7 @@ impl<B: Backend> Fanout<B> {
         if self.leader.due.is_none_or(|due| now < due) {
             return;
         }
-        let has_leader = self.asker.gauges().leader().is_some();
+        let has_leader = self.driver.gauges().leader().is_some();
         self.leader.failed = if has_leader { 0 } else { self.leader.failed + 1 };
         let mut wanting: Vec<StreamId> = Vec::new();
         for (stream, client) in self.streams.iter().filter(|(_, client)| client.wants_leader) {

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
+use detcd_core::reply::Rejected;
 use detcd_core::watch::{CreateError, Delivery, Payload, SendResult, StreamId};
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tonic::Status;
@@ -21,13 +22,22 @@ pub(crate) enum Message {
     /// A watcher is there.
     Created { id: i64, revision: i64 },
     /// A watcher was not created.
-    Refused { why: CreateError, revision: i64 },
+    Refused { why: WatchRefusal, revision: i64 },
     /// A watcher was cancelled by its client.
     Cancelled { id: i64, revision: i64 },
     /// Everything up to a revision was told; with id -1 for all watchers of the stream.
     Progress { id: i64, revision: i64 },
     /// What a watcher gets.
     Delivery(Delivery),
+}
+
+/// Why a watcher was not created.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum WatchRefusal {
+    /// There can be no such watcher.
+    Invalid(CreateError),
+    /// Its client may not have it.
+    Denied(Rejected),
 }
 
 /// How large an outbox is.
@@ -71,6 +81,8 @@ pub struct Counts {
     pub events: AtomicU64,
     /// Changes that wait for clients.
     pub pending_events: AtomicU64,
+    /// Their bytes.
+    pub pending_bytes: AtomicU64,
     /// The most bytes that changes ever waited with, one message alone apart, since start.
     pub fullest_bytes: AtomicU64,
     /// The most messages that ever waited on one stream, answers apart, since start.
@@ -155,6 +167,7 @@ impl Outbox {
             return SendResult::Full;
         }
         self.line.counts.pending_events.fetch_add(events, Ordering::Relaxed);
+        self.line.counts.pending_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         state.bytes += bytes;
         if 0 < state.messages {
             self.line.counts.fullest_bytes.fetch_max(state.bytes as u64, Ordering::Relaxed);
@@ -207,6 +220,7 @@ impl Outbox {
         if let Message::Delivery(delivery) = &message {
             let (bytes, events) = cost(delivery);
             state.bytes -= bytes;
+            self.line.counts.pending_bytes.fetch_sub(bytes as u64, Ordering::Relaxed);
             self.line.counts.pending_events.fetch_sub(events, Ordering::Relaxed);
             self.line.counts.events.fetch_add(events, Ordering::Relaxed);
         }
@@ -222,13 +236,14 @@ impl Outbox {
     pub(crate) fn close(&self) {
         let mut state = self.lock();
         state.is_closed = true;
-        let queue = std::mem::take(&mut state.queue);
+        let (queue, bytes) = (std::mem::take(&mut state.queue), std::mem::take(&mut state.bytes));
         drop(state);
         let events = |queued: &Queued| match &queued.message {
             Message::Delivery(delivery) => cost(delivery).1,
             _ => 0,
         };
         self.line.counts.pending_events.fetch_sub(queue.iter().map(events).sum(), Ordering::Relaxed);
+        self.line.counts.pending_bytes.fetch_sub(bytes as u64, Ordering::Relaxed);
         self.line.tell(|turns| turns.closed.push(self.id));
     }
 
@@ -330,7 +345,9 @@ mod tests {
         assert_eq!(outbox.offer(delivery(5_000)), SendResult::Yes);
         assert_eq!(outbox.offer(delivery(0)), SendResult::Full);
         assert_eq!(fullest(&outbox), (0, 1), "one message alone does not count");
+        assert!(5_000 <= outbox.line.counts.pending_bytes.load(Ordering::Relaxed));
         assert!(pop(&outbox).is_some());
+        assert_eq!(outbox.line.counts.pending_bytes.load(Ordering::Relaxed), 0);
         assert_eq!(outbox.line.take().drained, [StreamId(1)]);
         assert_eq!(outbox.offer(delivery(0)), SendResult::Yes);
     }
@@ -355,6 +372,7 @@ mod tests {
         outbox.end(Status::unavailable("over"));
         outbox.close();
         assert_eq!((outbox.offer(delivery(1)), pending(&outbox)), (SendResult::Yes, 0));
+        assert_eq!(outbox.line.counts.pending_bytes.load(Ordering::Relaxed), 0);
         assert_eq!(outbox.line.take().closed, [StreamId(1)]);
         let end = outbox.poll_next(&Context::from_waker(Waker::noop()));
         assert!(matches!(end, Poll::Ready(Err(status)) if status.message() == "over"));

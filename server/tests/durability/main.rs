@@ -9,7 +9,10 @@ use std::time::Duration;
 
 use detcd_io::fault::Fault;
 use detcd_io::limits;
-use tonic::{Code, Status};
+use detcd_proto::etcdserverpb as pb;
+use detcd_proto::etcdserverpb::maintenance_server::Maintenance as _;
+use detcd_server::grpc::maintenance::MaintenanceService;
+use tonic::{Code, Request, Status};
 
 use crate::member::{Life, World, settle};
 
@@ -103,11 +106,14 @@ async fn no_room_for_the_next_log_file_closes_puts_until_there_is() {
     settle().await;
     assert_no_space(&life.put("again").await.unwrap());
     assert_eq!(life.get().await.unwrap(), kept, "what is refused does not happen");
-    assert!(life.member.asker().gauges().no_room());
+    assert!(life.member.driver().gauges().no_room());
+    let question = Request::new(pb::AlarmRequest::default());
+    let answer = MaintenanceService::new(life.member.clone()).alarm(question).await.unwrap();
+    assert!(answer.into_inner().alarms.is_empty(), "whoever wants to know what is wrong is told, and this is no alarm");
 
     world.disk.memory.limit_allocation(None);
     settle().await;
-    assert!(!life.member.asker().gauges().no_room(), "nobody had to ask");
+    assert!(!life.member.driver().gauges().no_room(), "nobody had to ask");
     life.put("room").await.unwrap().unwrap();
     assert_eq!(life.get().await.unwrap(), "room");
     assert!(!life.driver.is_finished());

@@ -21,7 +21,7 @@ use detcd_io::store::memory::{MemoryBackend, MemoryFrozen};
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::etcdserverpb::kv_server::Kv as _;
 use detcd_server::cluster::forward::NoMembers;
-use detcd_server::compose::{Assembled, assemble, lease_rules};
+use detcd_server::compose::{Assembled, Surroundings, assemble, lease_rules};
 use detcd_server::config::{self, Config};
 use detcd_server::context::ServerContext;
 use detcd_server::grpc::kv::KvService;
@@ -130,8 +130,9 @@ impl World {
         };
         let booted = boot(&self.disk, &start, |_| std::future::ready(Ok(self.store.clone()))).await.unwrap();
         let alone = Peers::alone(booted.metadata.cluster, booted.metadata.member);
-        let Assembled { driver, writer, committer, member, stop, claim, .. } =
-            assemble(booted, &config, Entropy::seeded(1), 0, (alone, Arc::new(NoMembers)));
+        let surroundings =
+            Surroundings { entropy: Entropy::seeded(1), wall_millis: 0, peers: alone, forward: Arc::new(NoMembers) };
+        let Assembled { driver, writer, committer, member, stop, claim, .. } = assemble(booted, &config, surroundings);
         let (release, released) = oneshot::channel();
         tokio::spawn(writer.run());
         tokio::spawn(committer.run());

@@ -19,7 +19,7 @@ const LEFT_OUT: &str = "left out: this machine mounts nothing for its users";
 
 /// A small disk of its own, which only the processes see that are started on it. It goes with this.
 struct SmallDisk {
-    keeper: Child,
+    holder: Child,
     at: PathBuf,
 }
 
@@ -31,9 +31,9 @@ impl SmallDisk {
             format!("mount -t tmpfs -o size={mebibytes}m tmpfs \"$0\" && touch \"$0/mounted\" && exec sleep 600");
         let mut mount = Command::new("unshare");
         mount.args(["-rm", "sh", "-c", &script]).arg(at).stdout(Stdio::null()).stderr(Stdio::null());
-        let mut disk = Self { keeper: mount.spawn().ok()?, at: at.to_owned() };
+        let mut disk = Self { holder: mount.spawn().ok()?, at: at.to_owned() };
         while !disk.path("mounted").exists() {
-            if disk.keeper.try_wait().unwrap().is_some() {
+            if disk.holder.try_wait().unwrap().is_some() {
                 return None;
             }
             std::thread::sleep(Duration::from_millis(5));
@@ -43,14 +43,14 @@ impl SmallDisk {
 
     /// What is on it, seen from outside.
     fn path(&self, name: &str) -> PathBuf {
-        let root = PathBuf::from(format!("/proc/{}/root", self.keeper.id()));
+        let root = PathBuf::from(format!("/proc/{}/root", self.holder.id()));
         root.join(self.at.strip_prefix("/").unwrap()).join(name)
     }
 
     /// A command that sees the disk.
     fn command(&self, program: &str) -> Command {
         let mut command = Command::new("nsenter");
-        command.args(["-t", &self.keeper.id().to_string(), "-U", "-m", "--preserve-credentials", program]);
+        command.args(["-t", &self.holder.id().to_string(), "-U", "-m", "--preserve-credentials", program]);
         command
     }
 
@@ -62,8 +62,8 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        let _ = self.keeper.kill();
-        let _ = self.keeper.wait();
+        let _ = self.holder.kill();
+        let _ = self.holder.wait();
     }
 }
 

@@ -19,13 +19,11 @@ use detcd_io::store::leases::LeaseSettings;
 use detcd_io::store::lmdb::Lmdb;
 use detcd_io::store::{Store, auth};
 use detcd_io::wal::{self, Metadata, Options, Wal};
-use detcd_proto::etcdserverpb::kv_client::KvClient;
 use detcd_proto::{authpb, etcdserverpb as pb, membershippb};
 use nix::sys::signal::Signal;
 use prost::Message as _;
 use prost_reflect::DescriptorPool;
-use tonic::transport::Endpoint;
-use tonic::{Code, Status};
+use tonic::Code;
 
 use crate::cluster::Cluster;
 use crate::import::home_of;
@@ -182,22 +180,9 @@ async fn a_request_of_every_kind_is_carried_out() {
     assert_eq!((auth.is_enabled(), auth.revision()), (false, 15));
 }
 
-/// What a client is told once the member answers.
-async fn refused(home: &Home) -> Status {
-    let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{}", home.client_port)).unwrap();
-    for _ in 0..3_000 {
-        if let Ok(channel) = endpoint.connect().await {
-            let range = pb::RangeRequest { key: "before".into(), ..Default::default() };
-            return KvClient::new(channel).range(range).await.expect_err("it serves nobody");
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    panic!("no member: {}", home.log());
-}
-
 /// The other members run etcd, and somebody has switched authentication on there. Nobody reads here what they may not, and the data stay the others'.
 #[tokio::test]
-async fn a_member_that_cannot_check_its_clients_serves_none_and_keeps_the_data() {
+async fn entries_that_authentication_refuses_change_nothing() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let root = || "root".to_owned();
@@ -214,11 +199,9 @@ async fn a_member_that_cannot_check_its_clients_serves_none_and_keeps_the_data()
     }
     write_log(&home, log.clone()).await;
     for _ in 0..2 {
-        let mut member = home.spawn();
-        let why = refused(&home).await;
-        assert_eq!(why.code(), Code::Unavailable);
-        assert!(why.message().starts_with("authentication is enabled"), "{why}");
-        assert!(home.log().contains("authentication is enabled, which this member cannot check yet"), "{}", home.log());
+        let (mut member, mut client) = home.start().await;
+        let range = pb::RangeRequest { key: "before".into(), ..Default::default() };
+        assert_eq!(client.range(range).await.unwrap_err().message(), "etcdserver: user name is empty");
         member.signal(Signal::SIGTERM);
         member.wait();
     }

@@ -84,7 +84,7 @@ async fn a_key_goes_with_its_lease_and_not_before() {
     assert!(seen < Duration::from_millis(2_000) + SLACK, "there {seen:?} after the last renewal");
     assert!(Duration::from_millis(5_800) <= asked.elapsed(), "the renewals held it");
     assert!(has(&mut kv, "freed").await, "a key that was detached stays");
-    // The keeper looks for the answers to what it asked on its next tick.
+    // The lessor looks for the answers to what it asked on its next tick.
     tokio::time::sleep(Duration::from_millis(300)).await;
     let metrics = home.get(home.client_port, "/metrics");
     for line in [

@@ -3,23 +3,29 @@
 //! `KILLS=200 cargo test -p detcd-server --test process` makes the long runs of kills; the default is a sample.
 #![allow(clippy::unwrap_used, clippy::print_stderr)]
 
+mod auth;
 mod cluster;
 mod compaction;
 mod descriptors;
 mod disks;
 mod foreign;
+mod gateway;
 mod import;
 mod lease;
+mod listeners;
 mod load;
+mod locks;
 mod maintenance;
 mod member;
 mod monitoring;
 mod network;
+mod packed;
 mod quota;
 mod refusals;
 mod settings;
 mod signals;
 mod starts;
+mod tls;
 mod watch;
 
 use std::os::unix::process::ExitStatusExt as _;
@@ -161,16 +167,17 @@ async fn only_grpc_reaches_the_services() {
     }
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://127.0.0.1:{}", home.client_port)).unwrap();
     let channel = endpoint.connect().await.unwrap();
-    let request = http::Request::post("/etcdserverpb.KV/Put").header("content-type", "text/plain");
-    let body = tonic::body::Body::new(http_body_util::Full::new(bytes::Bytes::from_static(put)));
-    let response = tower::ServiceExt::oneshot(channel, request.body(body).unwrap()).await.unwrap();
-    assert_eq!(response.status(), 415);
+    let post = |path: &str, kind: &str| {
+        let body = tonic::body::Body::new(http_body_util::Full::new(bytes::Bytes::from_static(put)));
+        let request = http::Request::post(path).header("content-type", kind).body(body).unwrap();
+        tower::ServiceExt::oneshot(channel.clone(), request)
+    };
+    assert_eq!(post("/etcdserverpb.KV/Put", "text/plain").await.unwrap().status(), 415);
+    let unknown = post("/etcdserverpb.Nothing/Put", "application/grpc").await.unwrap();
+    let status = tonic::Status::from_header_map(unknown.headers()).unwrap();
+    assert_eq!((status.code(), status.message()), (Code::Unimplemented, "unknown service etcdserverpb.Nothing"));
     let range = client.range(pb::RangeRequest { key: "csrf".into(), ..Default::default() }).await.unwrap();
     assert_eq!(range.into_inner().count, 0);
-    let auth = pb::auth_client::AuthClient::connect(format!("http://127.0.0.1:{}", home.client_port)).await;
-    let unbuilt = auth.unwrap().auth_status(pb::AuthStatusRequest {}).await.unwrap_err();
-    let expected = (Code::Unimplemented, "AuthStatus of etcdserverpb.Auth is not built yet in detcd");
-    assert_eq!((unbuilt.code(), unbuilt.message()), expected);
 }
 
 #[tokio::test]

@@ -141,7 +141,9 @@ impl Home {
             if let Ok(channel) = endpoint.connect().await {
                 let mut client = KvClient::new(channel);
                 let probe = detcd_proto::etcdserverpb::RangeRequest { key: "probe".into(), ..Default::default() };
-                if client.range(probe).await.is_ok() {
+                // Whoever has no name is told so by a member that serves others.
+                let is_served = |why: tonic::Status| why.message() == "etcdserver: user name is empty";
+                if client.range(probe).await.map_or_else(is_served, |_| true) {
                     return client;
                 }
             }

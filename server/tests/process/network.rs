@@ -134,6 +134,7 @@ async fn a_port_is_shared_if_both_sides_want_it() {
     other.listen(1).unwrap();
     assert_eq!(home.spawn().wait().code(), Some(1));
     assert!(home.log().contains("bind: address already in use"), "{}", home.log());
+    assert!(home.log().contains("ss -tanp"), "what to do about it: {}", home.log());
     let home = home.with(&["--socket-reuse-port", "--socket-reuse-address"]);
     let _member = home.spawn();
     let began = Instant::now();

@@ -97,7 +97,7 @@ async fn what_is_damaged_is_called_so() {
     fs::write(&wal, "no directory").unwrap();
     let (error, hint) = refusal(&home, home.spawn());
     assert_eq!(error, format!("data directory is damaged: {}: not a directory", wal.display()));
-    assert!(hint.starts_with("nothing was changed"), "{hint}");
+    assert!(hint.starts_with("something else lies where a directory belongs"), "{hint}");
 }
 
 /// etcdutl restores a directory with a log of its own, which `--wal-dir` would hide behind that of before.

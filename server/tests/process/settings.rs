@@ -75,7 +75,6 @@ async fn a_file_from_windows_and_templates_does_what_it_does_in_etcd() {
     let expected = [
         "--enable-pprof has no effect",
         "--backend-bbolt-freelist-type has no effect",
-        "--cipher-suites has no effect",
         "Put of 1 keys, the first is \\\"slow\\\"",
         "apply request took too long",
         "\"msg\":\"request stats\"",

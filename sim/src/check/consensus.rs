@@ -21,6 +21,7 @@ use detcd_core::raft::{Configuration, Entry, EntryKind, LogPosition, Message, Ra
 use detcd_io::driver::EngineObserver;
 
 use self::roster::Roster;
+use super::log_progress::LogProgress;
 use super::{Promise, Violation};
 use crate::leases::{Span, now};
 use crate::record::Trace;
@@ -45,9 +46,9 @@ struct Inner {
     committed_digests: Vec<u64>,
     /// How far the log was committed in each term.
     commits: BTreeMap<Term, Index>,
-    /// Who has accepted what a leader appends since everything is healed, and in which term.
-    in_step: BTreeSet<(MemberId, Term)>,
-    is_healed: bool,
+    /// Who has accepted what a leader appends since everything is healed, and in which term. `None` until then.
+    in_step: Option<BTreeSet<(MemberId, Term)>>,
+    progress: LogProgress,
     trace: Trace,
     violation: Option<Violation>,
 }
@@ -161,8 +162,8 @@ impl Ledger {
             committed: Vec::new(),
             committed_digests: Vec::new(),
             commits: BTreeMap::new(),
-            in_step: BTreeSet::new(),
-            is_healed: false,
+            in_step: None,
+            progress: LogProgress::default(),
             trace,
             violation: None,
         };
@@ -171,7 +172,7 @@ impl Ledger {
 
     /// From now on nothing is lost, and nothing overtaken.
     pub fn heal(&self) {
-        self.lock().is_healed = true;
+        self.lock().in_step.get_or_insert_default();
     }
 
     /// The first broken property.
@@ -246,6 +247,12 @@ impl Ledger {
         self.lock().committed.clone()
     }
 
+    /// How far the log was, and each member in it, at every moment.
+    #[must_use]
+    pub fn progress(&self) -> LogProgress {
+        self.lock().progress.clone()
+    }
+
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -288,12 +295,16 @@ impl Inner {
             Message::AppendAccepted { term, index } if *term == seen.term && seen.persisted < *index => {
                 format!("says that it has {index}, and only {} is on its disk", seen.persisted)
             }
-            Message::AppendAccepted { term, index } if self.is_healed && Index::ZERO < *index => {
-                self.in_step.insert((from, *term));
+            Message::AppendAccepted { term, index } if Index::ZERO < *index => {
+                if let Some(in_step) = &mut self.in_step {
+                    in_step.insert((from, *term));
+                }
                 return None;
             }
             // Whoever is in step stays so while messages arrive in order (etcd 3.7.3, where those of a step left in reverse).
-            Message::AppendRejected { term, index, .. } if self.in_step.contains(&(from, *term)) => {
+            Message::AppendRejected { term, index, .. }
+                if self.in_step.as_ref().is_some_and(|in_step| in_step.contains(&(from, *term))) =>
+            {
                 format!("has no {index}, and nothing was lost since it was in step with its leader")
             }
             // One that leads no more may have been in a hurry.
@@ -344,6 +355,7 @@ impl Inner {
             None if led.is_some() => self.resign(id),
             None => {}
         }
+        self.progress.on_applied(now(), place, raft.applied().0);
         if self.members[&id].commit < commit {
             if led == Some(term) && raft.is_leader() {
                 self.check_commit(raft)?;
@@ -501,6 +513,7 @@ impl Inner {
                 None => return Err(format!("commits {index}, and nobody committed what is before it")),
             }
         }
+        self.progress.on_committed(now(), self.committed.len() as u64);
         let upto = self.commits.entry(raft.term()).or_default();
         *upto = commit.max(*upto);
         Ok(())

@@ -16,7 +16,7 @@ use super::durability::{Tokens, revision_of, tokens};
 use super::model::{FUTURE, Model, Rejection};
 use super::request_rules;
 use super::rows::{Change, Rows};
-use super::{Promise, Violation};
+use super::{Promise, Violation, locks};
 use crate::record::{Answer, Ask, History, Operation, Outcome};
 
 /// Checks a history against the rows that the store ended with, and the compactions that there were.
@@ -187,7 +187,7 @@ fn apply(model: &mut Model<'_>, ask: &Ask) -> Result<Answer, Rejection> {
     })
 }
 
-fn may_write(ask: &Ask) -> bool {
+pub(super) fn may_write(ask: &Ask) -> bool {
     match ask {
         Ask::Put(_) | Ask::Delete(_) => true,
         Ask::Range(_) | Ask::Stream(_) | Ask::HashKv(_) | Ask::Compact(_) => false,
@@ -209,7 +209,7 @@ fn ranges(request: &pb::TxnRequest) -> Option<Vec<&pb::RangeRequest>> {
     .collect()
 }
 
-fn is_serializable(ask: &Ask) -> bool {
+pub(super) fn is_serializable(ask: &Ask) -> bool {
     match ask {
         Ask::Range(request) | Ask::Stream(request) => request.serializable,
         Ask::Txn(request) => ranges(request).is_some_and(|ranges| ranges.iter().all(|range| range.serializable)),
@@ -374,7 +374,7 @@ fn explain_the_rest(
             Some(value) => by_token.get(value).into_iter().chain(&copies).copied().collect(),
             None => (0..uncertain.len()).collect(),
         };
-        if is_lease_end(rows, *revision, changes) {
+        if is_lease_end(rows, *revision, changes) || locks::is_of_service(rows, *revision) {
             continue;
         }
         let fits = |place: &usize| {

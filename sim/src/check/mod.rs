@@ -4,20 +4,23 @@
 
 pub mod archive;
 pub mod bounds;
-pub mod cluster;
 pub mod compactions;
 pub mod consensus;
 pub mod durability;
 pub mod heard;
+pub mod judge;
 pub mod latency;
 pub mod lease;
 pub mod linear;
+pub mod locks;
+pub mod log_progress;
 pub mod model;
 pub mod progress;
 pub mod quiet_period;
 pub mod quota;
 pub mod replay;
 pub mod request_rules;
+pub mod rights;
 pub mod rows;
 pub mod watch;
 
@@ -53,6 +56,10 @@ pub enum Promise {
     Latency,
     /// Watchers are told everything once, in order, and nothing else.
     Watch,
+    /// Whoever had a lock writes nothing under it any more once its next holder has.
+    Lock,
+    /// Nobody reads or writes without the right to, and whoever has it is served.
+    Rights,
     /// No assertion fails.
     Assertion,
     /// One seed is one run.

@@ -227,7 +227,7 @@ fn header(revision: i64) -> Option<pb::ResponseHeader> {
 }
 
 /// Whether a key is in what `key` and `range_end` mean on the wire.
-fn is_in(candidate: &[u8], key: &[u8], range_end: &[u8]) -> bool {
+pub(super) fn is_in(candidate: &[u8], key: &[u8], range_end: &[u8]) -> bool {
     match range_end {
         [] => candidate == key,
         [0] => key <= candidate,

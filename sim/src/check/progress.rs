@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::compactions::Compactions;
 use super::quiet_period::QuietPeriod;
+use super::rights::is_refusal;
 use super::{Promise, Violation};
 use crate::clients::GIVEN_UP;
 use crate::options::Options;
@@ -22,6 +23,8 @@ pub fn check(history: &History, calm: &QuietPeriod) -> Result<(), Violation> {
             Outcome::Answered(_) | Outcome::Rejected(..) => answered += 1,
             // What a quota allows is for another oracle to say.
             Outcome::Uncertain(text) if text == NO_SPACE => {}
+            // So is who may do what.
+            Outcome::Refused(text) if is_refusal(text) => {}
             Outcome::Refused(text) | Outcome::Uncertain(text) if text != GIVEN_UP => {
                 let what = format!("operation {} after the end of all trouble: {text}", operation.invoked);
                 return Err(Violation::new(Promise::Progress, what).by(operation.invoked));

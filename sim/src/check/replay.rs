@@ -18,6 +18,7 @@ use detcd_core::lease::{LeaseRow, LeaseTable};
 use detcd_core::membership::Membership;
 use detcd_core::mvcc::{CountChunk, KeyChunk, KeyIndex, KeyMetadata, KeyValue, Scan, View};
 use detcd_core::raft::{Entry, EntryKind, LogPosition};
+use detcd_core::reply::Rejected;
 use detcd_io::codec::{downgrade, entry, member};
 use detcd_io::disk::MemoryDisk;
 use detcd_io::snap;
@@ -30,6 +31,7 @@ use super::quota::AlarmHistory;
 use super::rows::{Table, left_by};
 use super::{Promise, Violation};
 use crate::machine::Machine;
+use crate::mutants::Aside;
 use crate::store::{Tables, number};
 use crate::world::DATA_DIR;
 
@@ -46,6 +48,7 @@ enum Files {
 
 /// Reads the log as a tool would: a copy of its files, without the machine's troubles.
 fn read_log(machine: &Machine, dir: &Path, files: Files) -> Result<Option<Recovered>, WalError> {
+    let _bug = Aside::set();
     let is_log = |path: &Path| path.extension().is_some_and(|extension| extension == "wal");
     let found = match files {
         Files::Needed | Files::Present => machine.look().image.below(dir, is_log),
@@ -122,48 +125,36 @@ pub fn applied(machine: &Machine) -> u64 {
     number(machine.look().tables(), buckets::APPLIED_INDEX)
 }
 
-/// At the end: everything that was committed, once more, with a look at each snapshot on the way.
+/// Everything that the log of a member that is alone ever held.
 ///
 /// # Errors
-/// The log cannot be read, the engine does not take it, or a snapshot is not what it makes.
-pub fn replay(machine: &Machine, dir: &Path, snapshots: &[Snapshot]) -> Result<Replay, Violation> {
+/// It cannot be read.
+pub fn whole_log(machine: &Machine, dir: &Path) -> Result<Vec<Entry>, Violation> {
     let broken = |what: String| Violation::new(Promise::Replay, what);
     let recovered = read_log(machine, dir, Files::Ever).map_err(|error| broken(format!("the log: {error}")))?;
-    let recovered = recovered.ok_or_else(|| broken("there is no log".to_owned()))?;
-    let mut replay = Replay::new();
-    for (upto, snapshot) in in_order(snapshots) {
-        replay.pass(&recovered.entries, upto, snapshot)?;
-    }
-    replay.advance(&recovered.entries, applied(machine))?;
-    Ok(replay)
+    recovered.map(|recovered| recovered.entries).ok_or_else(|| broken("there is no log".to_owned()))
 }
 
-/// Where snapshots stand in the log.
-fn in_order(snapshots: &[Snapshot]) -> Vec<(u64, &Snapshot)> {
-    let mut stops: Vec<_> =
-        snapshots.iter().map(|snapshot| (number(&snapshot.tables, buckets::APPLIED_INDEX), snapshot)).collect();
-    stops.sort_by_key(|(upto, _)| *upto);
-    stops
-}
-
-/// The same for several members, over the one log that they agree on: `check` each where its store stands. The log as far as the foremost of them.
+/// At the end: everything that was committed, once more, as far as the foremost store, with a look at each store and each snapshot where it stands.
 ///
 /// # Errors
-/// The engine does not take it, or a store or a snapshot is not what it makes.
-pub fn replay_all(machines: &[&Machine], committed: &[Entry], snapshots: &[Snapshot]) -> Result<Replay, Violation> {
-    let mut stops: Vec<(u64, &Machine)> = Vec::new();
-    for machine in machines {
-        stops.push((applied(machine), machine));
-    }
-    stops.sort_by_key(|stop| stop.0);
+/// The engine does not take it, or a snapshot is not what it makes. (Of stores that are not, [`Replay::stores`] tells: what clients were told shows more.)
+pub fn replay(machines: &[&Machine], committed: &[Entry], snapshots: &[Snapshot]) -> Result<Replay, Violation> {
+    let _bug = Aside::set();
+    let mut stores: Vec<(u64, &Machine)> = machines.iter().map(|machine| (applied(machine), *machine)).collect();
+    stores.sort_by_key(|store| store.0);
+    let mut snapshots: Vec<(u64, &Snapshot)> =
+        snapshots.iter().map(|snapshot| (number(&snapshot.tables, buckets::APPLIED_INDEX), snapshot)).collect();
+    snapshots.sort_by_key(|snapshot| snapshot.0);
+    let mut snapshots = snapshots.into_iter().peekable();
     let mut replay = Replay::new();
-    let mut snapshots = in_order(snapshots).into_iter().peekable();
-    for (applied, machine) in stops {
+    for (applied, machine) in stores {
         while let Some((upto, snapshot)) = snapshots.next_if(|(upto, _)| *upto <= applied) {
             replay.pass(committed, upto, snapshot)?;
         }
         replay.advance(committed, applied)?;
-        check(machine, &replay)?;
+        let fits = check_tables(machine.look().tables(), &replay);
+        replay.stores = replay.stores.and_then(|()| fits.map_err(|what| Violation::new(Promise::Replay, what)));
     }
     // Of a store that was ahead of all that are left.
     snapshots.try_for_each(|(upto, snapshot)| replay.pass(committed, upto, snapshot))?;
@@ -191,13 +182,6 @@ pub fn check_log(machine: &Machine, dir: &Path, committed: &[Entry]) -> Result<(
 }
 
 /// The tables are what the log makes.
-///
-/// # Errors
-/// They are not.
-pub fn check(machine: &Machine, replay: &Replay) -> Result<(), Violation> {
-    check_tables(machine.look().tables(), replay).map_err(|what| Violation::new(Promise::Replay, what))
-}
-
 fn check_tables(stored: &Tables, replay: &Replay) -> Result<(), String> {
     let empty = Table::new();
     let mut meta = replay.tables.get(&Bucket::Meta).cloned().unwrap_or_default();
@@ -240,6 +224,15 @@ fn compare(bucket: Bucket, made: &Table, stored: &Table) -> Result<(), String> {
     Err(format!("table {}, row {key:?}: the log makes {:?}, the store holds {:?}", bucket.name(), of(made), of(stored)))
 }
 
+/// What came of one entry.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Carried {
+    /// The newest revision afterwards.
+    pub revision: i64,
+    /// Why nothing came of it.
+    pub refused: Option<Rejected>,
+}
+
 /// A store of plain maps under the engine's apply.
 pub struct Replay {
     index: KeyIndex,
@@ -247,16 +240,18 @@ pub struct Replay {
     membership: Membership,
     alarms: Alarms,
     leases: LeaseTable,
-    current: i64,
-    applied: Index,
     tables: Tables,
     auth: AuthStore,
     /// Their revisions, in order.
     compactions: Vec<i64>,
+    /// Whether each store is what the log makes.
+    pub stores: Result<(), Violation>,
     /// When the alarm of a full store was raised.
     pub raised: AlarmHistory,
     /// Table `key` as if nothing had ever been compacted.
     pub history: Table,
+    /// What came of each entry, from the first one on.
+    pub carried: Vec<Carried>,
 }
 
 impl Replay {
@@ -266,6 +261,11 @@ impl Replay {
         &self.compactions
     }
 
+    /// The last entry that was applied.
+    const fn applied(&self) -> Index {
+        Index(self.carried.len() as u64)
+    }
+
     fn new() -> Self {
         Self {
             index: KeyIndex::default(),
@@ -273,13 +273,13 @@ impl Replay {
             membership: Membership::default(),
             alarms: Alarms::default(),
             leases: LeaseTable::default(),
-            current: 1,
-            applied: Index::ZERO,
             tables: Tables::new(),
             auth: AuthStore::default(),
             compactions: Vec::new(),
+            stores: Ok(()),
             raised: AlarmHistory::default(),
             history: Table::new(),
+            carried: Vec::new(),
         }
     }
 
@@ -293,20 +293,20 @@ impl Replay {
     /// Applies what is not applied yet, up to `upto`.
     fn advance(&mut self, log: &[Entry], upto: u64) -> Result<(), Violation> {
         let broken = |what: String| Violation::new(Promise::Replay, what);
-        let next = log.partition_point(|entry| entry.index <= self.applied);
+        let next = log.partition_point(|entry| entry.index <= self.applied());
         for entry in log[next..].iter().take_while(|entry| entry.index.0 <= upto) {
             self.apply(entry.clone()).map_err(broken)?;
         }
-        if self.applied == Index(upto) {
+        if self.applied() == Index(upto) {
             return Ok(());
         }
-        Err(broken(format!("the store has applied {upto}, the log ends at {}", self.applied)))
+        Err(broken(format!("the store has applied {upto}, the log ends at {}", self.applied())))
     }
 
     fn apply(&mut self, entry: Entry) -> Result<(), String> {
         let (index, term) = (entry.index, entry.term);
-        if index != self.applied.next() {
-            return Err(format!("entry {index} follows {}", self.applied));
+        if index != self.applied().next() {
+            return Err(format!("entry {index} follows {}", self.applied()));
         }
         let application = match entry.kind {
             EntryKind::Normal if entry.payload.is_empty() => None,
@@ -321,18 +321,21 @@ impl Replay {
             }
             EntryKind::ConfChangeV2 => return Err(format!("entry {index} is a joint change")),
         };
+        let (mut refused, mut revision) = (None, self.current());
         if let Some(mut application) = application {
             match application.advance(self, usize::MAX) {
                 Ok(Step::Done(outcome)) => {
                     let is_grant =
                         |write: &Write| matches!(write, Write::Lease(row) if self.leases.get(row.id).is_none());
-                    self.raised.on_entry((index.0, self.current), &outcome.writes, is_grant)?;
+                    self.raised.on_entry((index.0, revision), &outcome.writes, is_grant)?;
                     outcome.writes.iter().for_each(|write| self.write(write));
+                    revision = outcome.writes.iter().filter_map(revision_of).max().unwrap_or(revision);
+                    refused = outcome.reply.err();
                 }
                 other => return Err(format!("entry {index}: {other:?}")),
             }
         }
-        self.applied = index;
+        self.carried.push(Carried { revision, refused });
         self.set(Bucket::Meta, buckets::APPLIED_INDEX, index.0.to_be_bytes().to_vec());
         self.set(Bucket::Meta, buckets::APPLIED_TERM, term.0.to_be_bytes().to_vec());
         Ok(())
@@ -347,14 +350,12 @@ impl Replay {
             Write::Row { revision, kv } => {
                 self.index.put(&kv.key, *revision);
                 self.rows.insert(*revision, kv.clone());
-                self.current = revision.main;
                 let mut value = Vec::with_capacity(buckets::key_value_len(kv));
                 buckets::encode_key_value(kv, &mut value);
                 self.add_row(RevisionKey::put(*revision), value);
             }
             Write::Tombstone { revision, key } => {
                 self.index.delete(key, *revision);
-                self.current = revision.main;
                 let mut value = Vec::new();
                 buckets::encode_tombstone(key, &mut value);
                 self.add_row(RevisionKey::tombstone(*revision), value);
@@ -392,8 +393,9 @@ impl Replay {
                 self.tables.entry(Bucket::Lease).or_default().remove(&leases::lease_key(*id));
             }
             Write::Auth(write) => match auth::row(write) {
-                (bucket, key, Some(value)) => self.set(bucket, &key, value.to_vec()),
-                (bucket, key, None) => drop(self.tables.entry(bucket).or_default().remove(&key)),
+                Some((bucket, key, Some(value))) => self.set(bucket, &key, value.to_vec()),
+                Some((bucket, key, None)) => drop(self.tables.entry(bucket).or_default().remove(&key)),
+                None => {}
             },
         }
     }
@@ -405,6 +407,14 @@ impl Replay {
 
     fn set(&mut self, bucket: Bucket, key: &[u8], value: Vec<u8>) {
         set(&mut self.tables, bucket, key, value);
+    }
+}
+
+/// The revision that a write is of, if it is one of keys.
+const fn revision_of(write: &Write) -> Option<i64> {
+    match write {
+        Write::Row { revision, .. } | Write::Tombstone { revision, .. } => Some(revision.main),
+        _ => None,
     }
 }
 
@@ -420,7 +430,7 @@ impl View for Replay {
     type Fault = Missing;
 
     fn current(&self) -> i64 {
-        self.current
+        self.carried.last().map_or(1, |carried| carried.revision)
     }
 
     fn compacted(&self) -> i64 {

@@ -4,11 +4,11 @@
 //! a watcher that starts at a revision gets everything from there on. Bookmarkable: progress at a revision comes after everything up to it. Previous values are those of
 //! the revision before, filters drop what they name and nothing else, and nothing comes below the start.
 
-use bytes::Bytes;
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::mvccpb::{Event, KeyValue};
 use prost::Message as _;
 
+use super::model::is_in;
 use super::rows::{Change, Rows};
 use super::{Promise, Violation};
 use crate::record::{Watched, Watches};
@@ -215,7 +215,7 @@ fn owed<'a>(watched: &'a Watched, rows: &'a Rows, compactions: &'a [i64]) -> Box
             }
         };
         // The filters' numbers are those of the kinds.
-        if !contains(request, &kv.key) || request.filters.contains(&kind) {
+        if !is_in(&kv.key, &request.key, &request.range_end) || request.filters.contains(&kind) {
             return None;
         }
         let is_creation = kind == PUT && kv.create_revision == kv.mod_revision;
@@ -234,12 +234,4 @@ fn is_overwritten(all: &[Change], place: usize) -> bool {
     let own = key(&all[place]);
     let is_deleted = all[..=place].iter().any(|change| matches!(change, Change::Delete(gone) if *gone == own));
     !is_deleted && all[place + 1..].iter().any(|change| key(change) == own)
-}
-
-fn contains(request: &pb::WatchCreateRequest, key: &Bytes) -> bool {
-    match request.range_end.as_ref() {
-        [] => request.key == key,
-        [0] => request.key <= key,
-        end => request.key <= key && key.as_ref() < end,
-    }
 }

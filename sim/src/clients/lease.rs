@@ -1,7 +1,6 @@
 //! Clients that hold leases: one each at a time, renewed well before its end, or at its very end, or not at all, with keys that the others write, too.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,12 +8,13 @@ use detcd_io::entropy::Entropy;
 use detcd_proto::etcdserverpb as pb;
 use tonic::{Code, Status};
 
+use super::context::ClientContext;
 use super::keys::Keys;
 use super::link::Link;
-use super::{NO_ANSWER, PATIENCE, failed_under};
-use crate::leases::{Did, LeaseRecorder, Look, Saw, now};
-use crate::options::{Options, chance, pick};
-use crate::record::{Answer, Ask, Outcome, Recorder, Trace};
+use super::{NO_ANSWER, PATIENCE};
+use crate::leases::{Did, Look, Saw, now};
+use crate::options::{chance, pick};
+use crate::record::{Answer, Ask, Outcome};
 use crate::timeline::TraceEvent;
 
 /// The first number of such a client.
@@ -39,54 +39,40 @@ pub struct Holder {
     link: Link,
     dice: Entropy,
     keys: Keys,
-    has_quota: bool,
     values: u64,
     /// The revision of its last put.
     known: i64,
-    recorder: Recorder,
-    leases: LeaseRecorder,
-    trace: Trace,
+    context: Arc<ClientContext>,
 }
 
 impl Holder {
     /// Client `id` of a run.
     #[must_use]
-    pub fn new(
-        id: u64,
-        link: Link,
-        options: &Options,
-        (recorder, leases): (Recorder, LeaseRecorder),
-        trace: Trace,
-    ) -> Self {
-        let seed = options.seed;
-        let dice = Entropy::seeded(seed.wrapping_add(id.wrapping_mul(0x9e37_79b9_7f4a_7c15)));
+    pub fn new(id: u64, context: &Arc<ClientContext>) -> Self {
         Self {
             id,
-            link,
-            dice,
-            keys: Keys::of(&options.load),
-            has_quota: options.member.quota_bytes > 0,
+            link: context.link(),
+            dice: Entropy::seeded(context.seed_of(id)),
+            keys: Keys::of(&context.options.load),
             values: 0,
             known: 0,
-            recorder,
-            leases,
-            trace,
+            context: Arc::clone(context),
         }
     }
 
     /// Holds one lease after the other until it is told to end.
-    pub async fn run(mut self, is_over: Arc<AtomicBool>) {
+    pub async fn run(mut self) {
         let mut count = 0;
-        while !is_over.load(Ordering::Relaxed) {
+        while !self.context.finish.is_near() {
             count += 1;
             let id = (self.id * 1_000 + count).cast_signed();
             let id = if chance(&mut self.dice, 200) { -id } else { id };
-            self.hold(id, &is_over).await;
+            self.hold(id).await;
             tokio::time::sleep(Duration::from_millis(self.dice.draw(0, 500))).await;
         }
     }
 
-    async fn hold(&mut self, id: i64, is_over: &AtomicBool) {
+    async fn hold(&mut self, id: i64) {
         let ttl = pick(&mut self.dice, &[1, 2, 2, 3, 5, 8, 15, 25]);
         let habit = pick(&mut self.dice, &[Habit::Holds, Habit::Edges, Habit::Edges, Habit::Leaves, Habit::Revokes]);
         let granted = self.ask(id, Did::Grant(ttl)).await;
@@ -107,7 +93,7 @@ impl Holder {
             tokio::time::sleep(Duration::from_millis(pause)).await;
             let did = pick(&mut self.dice, &[Did::Attach, Did::List, Did::Look, Did::Look, Did::Look, Did::Look]);
             let seen = self.ask(id, did).await;
-            if seen == Saw::Gone || is_over.load(Ordering::Relaxed) {
+            if seen == Saw::Gone || self.context.finish.is_near() {
                 return;
             }
         }
@@ -143,7 +129,7 @@ impl Holder {
     async fn ask(&mut self, id: i64, did: Did) -> Saw {
         let sent = now();
         let client = self.id;
-        self.trace.line(|| format!("holder {client} asks: {did:?} {id}"));
+        self.context.trace.line(|| format!("holder {client} asks: {did:?} {id}"));
         let saw = match did {
             Did::Attach => {
                 let key = self.key();
@@ -155,8 +141,8 @@ impl Holder {
                 Ok(Err(_)) | Err(_) => Saw::Unknown,
             },
         };
-        self.trace.line(|| format!("holder {client} got: {did:?} {id} {saw:?}"));
-        self.leases.end((id, did), sent, (saw, self.link.place()));
+        self.context.trace.line(|| format!("holder {client} got: {did:?} {id} {saw:?}"));
+        self.context.leases.end((id, did), sent, (saw, self.link.place()));
         saw
     }
 
@@ -182,7 +168,12 @@ impl Holder {
                 }
                 let revision = response.header.map_or(0, |header| header.revision);
                 let keys = response.keys.into_iter().collect();
-                self.leases.looked(Look { id, granted: response.granted_ttl, keys, revisions: (self.known, revision) });
+                self.context.leases.looked(Look {
+                    id,
+                    granted: response.granted_ttl,
+                    keys,
+                    revisions: (self.known, revision),
+                });
                 Saw::Alive(response.ttl)
             }
             Did::List => {
@@ -214,14 +205,14 @@ impl Holder {
         self.values += 1;
         let value = Bytes::from(format!("{}:{};", self.id, self.values));
         let request = pb::PutRequest { key, value, lease, ..pb::PutRequest::default() };
-        let (ask, invoked, client) = (Ask::Put(request.clone()), self.recorder.begin(), self.id);
-        self.trace.show(|| TraceEvent::Asked { client, invoked, text: ask.sketch() });
+        let (ask, invoked, client) = (Ask::Put(request.clone()), self.context.recorder.begin(), self.id);
+        self.context.trace.show(|| TraceEvent::Asked { client, invoked, text: ask.sketch() });
         let outcome = match tokio::time::timeout(PATIENCE, self.link.put(&request)).await {
             Ok(Ok(response)) => {
                 self.known = response.header.as_ref().map_or(0, |header| header.revision);
                 Outcome::Answered(Answer::Put(response))
             }
-            Ok(Err(status)) => failed_under(self.has_quota, &status),
+            Ok(Err(status)) => self.context.failed(&status),
             Err(_) => Outcome::Uncertain(NO_ANSWER.to_owned()),
         };
         let saw = match &outcome {
@@ -229,8 +220,8 @@ impl Holder {
             Outcome::Rejected(Code::NotFound, _) => Saw::Gone,
             _ => Saw::Unknown,
         };
-        self.trace.show(|| TraceEvent::Answered { invoked, text: outcome.sketch() });
-        self.recorder.end((client, self.link.place()), ask, invoked, outcome);
+        self.context.trace.show(|| TraceEvent::Answered { invoked, text: outcome.sketch() });
+        self.context.recorder.end((client, self.link.place()), ask, invoked, outcome);
         saw
     }
 }

@@ -6,6 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use detcd_proto::etcdserverpb as pb;
+use detcd_proto::v3lockpb::lock_client::LockClient;
+use detcd_proto::v3lockpb::lock_server::Lock as _;
+use detcd_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+use pb::auth_client::AuthClient;
+use pb::auth_server::Auth as _;
 use pb::cluster_client::ClusterClient;
 use pb::cluster_server::Cluster as _;
 use pb::kv_client::KvClient;
@@ -20,11 +25,14 @@ use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Response, Status, Streaming};
 
+use super::identity::{AGAIN, Identity, Login, Remedy};
+use crate::check::rights::NOT_LET_IN;
 use crate::local_client::{Fetched, LocalClient};
 use crate::options::Kind;
 use crate::read_gate::{GATE, ReadGates};
+use crate::users::Users;
 use crate::world::address;
 
 /// Every way to the member, or the members, of a run. Clones share it.
@@ -38,6 +46,8 @@ pub struct Endpoints {
     pub gates: ReadGates,
     /// How many links there are.
     links: Arc<AtomicUsize>,
+    /// Who there is, if authentication is on.
+    pub users: Option<Users>,
 }
 
 impl Endpoints {
@@ -48,9 +58,21 @@ impl Endpoints {
         Self { door, others: doors, gates, ..Self::default() }
     }
 
-    /// The link of one client in a run of this kind.
+    /// The link of a client of the load, which may be a user with few rights.
+    #[must_use]
+    pub fn link_of(&self, client: u64, kind: Kind) -> Link {
+        let identity = self.users.as_ref().map_or(Identity::Nobody, |users| users.identity_of(client));
+        self.link(kind).known_as(identity)
+    }
+
+    /// The link of one client in a run of this kind. It may do everything.
     #[must_use]
     pub fn link(&self, kind: Kind) -> Link {
+        let identity = if self.users.is_some() { Identity::root() } else { Identity::Nobody };
+        self.any_link(kind).known_as(identity)
+    }
+
+    fn any_link(&self, kind: Kind) -> Link {
         let first = self.links.fetch_add(1, Ordering::Relaxed);
         if kind.has_network() {
             let url = |place| format!("http://{}", address(place));
@@ -77,6 +99,8 @@ pub struct Round<W> {
     at: AtomicUsize,
     /// Where the last visit was.
     visited: AtomicUsize,
+    /// As whom the client asks.
+    identity: Identity,
 }
 
 /// A visit at a member. Its end moves the client on, unless it was good.
@@ -87,7 +111,7 @@ struct Visit<'a, W> {
 
 impl<W> Round<W> {
     const fn new(ways: Vec<W>, first: usize) -> Self {
-        Self { ways, at: AtomicUsize::new(first), visited: AtomicUsize::new(0) }
+        Self { ways, at: AtomicUsize::new(first), visited: AtomicUsize::new(0), identity: Identity::Nobody }
     }
 
     fn way(&self) -> &W {
@@ -109,7 +133,7 @@ impl<W> Round<W> {
 
 impl<W: Clone> Clone for Round<W> {
     fn clone(&self) -> Self {
-        Self::new(self.ways.clone(), self.at.load(Ordering::Relaxed))
+        Self { identity: self.identity.clone(), ..Self::new(self.ways.clone(), self.at.load(Ordering::Relaxed)) }
     }
 }
 
@@ -121,6 +145,8 @@ impl<W> Drop for Visit<'_, W> {
     }
 }
 
+/// How a member says that everybody is let in.
+const NOT_ENABLED: &str = "etcdserver: authentication is not enabled";
 /// How the simulated gRPC says that a connection was refused.
 const NOT_CONNECTED: &str = "transport error";
 
@@ -148,6 +174,37 @@ macro_rules! somewhere {
     }};
 }
 
+/// Asks a member for a method with one request and one response.
+macro_rules! ask {
+    ($link:expr, $name:ident, $client:ident, $service:ident, $request:expr) => {
+        match $link {
+            Self::Network(channels, _) => somewhere!(channels, async |channel: &Channel| {
+                let mut client = $client::new(channel.clone());
+                // Boxed, or every call through a door would be as large as this one.
+                wire(Box::pin(client.$name(channels.identity.sign(wire($request)?))).await?.get_ref())
+            }),
+            Self::Doors(doors) => somewhere!(doors, {
+                let request = doors.identity.sign($request.clone());
+                async |door: &LocalClient| {
+                    door.ask(|services| async move { services.$service.$name(request).await }).await
+                }
+            }),
+        }
+    };
+}
+
+/// Asks until the answer is not that the client has to say anew who it is.
+macro_rules! known {
+    ($link:expr, $asking:expr) => {
+        loop {
+            match $asking {
+                Err(status) if $link.identity().remedy(&status) != Remedy::None => $link.introduce(&status).await?,
+                answered => break answered,
+            }
+        }
+    };
+}
+
 /// Methods with one request and one response.
 macro_rules! unary {
     ($($name:ident: $client:ident, $service:ident, $request:ident -> $response:ident;)*) => {$(
@@ -156,19 +213,7 @@ macro_rules! unary {
         /// # Errors
         /// The member's own, or it cannot be reached.
         pub async fn $name(&self, request: &pb::$request) -> Result<pb::$response, Status> {
-            match self {
-                Self::Network(channels, _) => somewhere!(channels, async |channel: &Channel| {
-                    let mut client = $client::new(channel.clone());
-                    // Boxed, or every call through a door would be as large as this one.
-                    wire(Box::pin(client.$name(wire(request)?)).await?.get_ref())
-                }),
-                Self::Doors(doors) => somewhere!(doors, {
-                    let request = Request::new(request.clone());
-                    async |door: &LocalClient| {
-                        door.ask(|services| async move { services.$service.$name(request).await }).await
-                    }
-                }),
-            }
+            known!(self, ask!(self, $name, $client, $service, request))
         }
     )*};
 }
@@ -193,6 +238,88 @@ impl Link {
         member_update: ClusterClient, cluster, MemberUpdateRequest -> MemberUpdateResponse;
         member_promote: ClusterClient, cluster, MemberPromoteRequest -> MemberPromoteResponse;
         lease_time_to_live: LeaseClient, lease, LeaseTimeToLiveRequest -> LeaseTimeToLiveResponse;
+        auth_enable: AuthClient, auth, AuthEnableRequest -> AuthEnableResponse;
+        auth_disable: AuthClient, auth, AuthDisableRequest -> AuthDisableResponse;
+        user_add: AuthClient, auth, AuthUserAddRequest -> AuthUserAddResponse;
+        user_delete: AuthClient, auth, AuthUserDeleteRequest -> AuthUserDeleteResponse;
+        user_change_password: AuthClient, auth, AuthUserChangePasswordRequest -> AuthUserChangePasswordResponse;
+        user_grant_role: AuthClient, auth, AuthUserGrantRoleRequest -> AuthUserGrantRoleResponse;
+        user_revoke_role: AuthClient, auth, AuthUserRevokeRoleRequest -> AuthUserRevokeRoleResponse;
+        role_add: AuthClient, auth, AuthRoleAddRequest -> AuthRoleAddResponse;
+        role_delete: AuthClient, auth, AuthRoleDeleteRequest -> AuthRoleDeleteResponse;
+        role_grant_permission: AuthClient, auth, AuthRoleGrantPermissionRequest -> AuthRoleGrantPermissionResponse;
+        role_revoke_permission: AuthClient, auth, AuthRoleRevokePermissionRequest -> AuthRoleRevokePermissionResponse;
+    }
+
+    /// `lock`.
+    ///
+    /// # Errors
+    /// The member's own, or it cannot be reached.
+    pub async fn lock(&self, request: &LockRequest) -> Result<LockResponse, Status> {
+        known!(self, ask!(self, lock, LockClient, lock, request))
+    }
+
+    /// `unlock`.
+    ///
+    /// # Errors
+    /// The member's own, or it cannot be reached.
+    pub async fn unlock(&self, request: &UnlockRequest) -> Result<UnlockResponse, Status> {
+        known!(self, ask!(self, unlock, LockClient, lock, request))
+    }
+
+    /// The same way for somebody else.
+    #[must_use]
+    pub fn known_as(mut self, identity: Identity) -> Self {
+        match &mut self {
+            Self::Network(channels, _) => channels.identity = identity,
+            Self::Doors(doors) => doors.identity = identity,
+        }
+        self
+    }
+
+    /// The entry of the log that gave the client's token, if it has one.
+    #[must_use]
+    pub fn token(&self) -> Option<u64> {
+        if let Identity::User(login) = self.identity() { login.given_at() } else { None }
+    }
+
+    const fn identity(&self) -> &Identity {
+        match self {
+            Self::Network(channels, _) => &channels.identity,
+            Self::Doors(doors) => &doors.identity,
+        }
+    }
+
+    /// Says who the client is after a refusal for want of that, or waits a moment after one that only a change has caused.
+    ///
+    /// # Errors
+    /// It is not let in, or nobody answers.
+    pub(super) async fn introduce(&self, refused: &Status) -> Result<(), Status> {
+        match (self.identity().remedy(refused), self.identity()) {
+            (Remedy::Token, Identity::User(login)) => Box::pin(self.log_in(login)).await,
+            _ => {
+                tokio::time::sleep(AGAIN).await;
+                Ok(())
+            }
+        }
+    }
+
+    async fn log_in(&self, login: &Login) -> Result<(), Status> {
+        // Who asks with a token that is not known is refused for that.
+        login.keep(None);
+        for password in login.passwords() {
+            let request = pb::AuthenticateRequest { name: login.user.clone(), password };
+            match ask!(self, authenticate, AuthClient, auth, &request) {
+                Ok(response) => {
+                    login.keep(Some(response.token));
+                    return Ok(());
+                }
+                Err(status) if status.message() == NOT_ENABLED => return Ok(()),
+                Err(status) if status.message() == NOT_LET_IN => {}
+                Err(status) => return Err(status),
+            }
+        }
+        Err(Status::invalid_argument(NOT_LET_IN))
     }
 
     /// How many members there are.
@@ -226,11 +353,18 @@ impl Link {
     /// # Errors
     /// The member's own, or it cannot be reached.
     pub async fn range_stream(&self, request: &pb::RangeRequest) -> Result<Streaming<pb::RangeStreamResponse>, Status> {
+        known!(self, self.open_range_stream(request).await)
+    }
+
+    async fn open_range_stream(
+        &self,
+        request: &pb::RangeRequest,
+    ) -> Result<Streaming<pb::RangeStreamResponse>, Status> {
         match self {
             Self::Network(channels, _) => {
                 let stream = somewhere!(channels, async |channel: &Channel| {
                     let mut client = KvClient::new(channel.clone());
-                    Box::pin(client.range_stream(wire(request)?)).await
+                    Box::pin(client.range_stream(channels.identity.sign(wire(request)?))).await
                 })?;
                 let stream = stream.into_inner();
                 let by_wire = stream.map(|message| message.and_then(|message| wire(&message)));
@@ -238,7 +372,7 @@ impl Link {
             }
             Self::Doors(doors) => {
                 let stream = somewhere!(doors, {
-                    let request = Request::new(request.clone());
+                    let request = doors.identity.sign(request.clone());
                     async |door: &LocalClient| {
                         door.ask(|services| async move { services.kv.range_stream(request).await }).await
                     }
@@ -256,7 +390,7 @@ impl Link {
         match self {
             Self::Network(channels, _) => {
                 let stream = somewhere!(channels, async |channel: &Channel| {
-                    MaintenanceClient::new(channel.clone()).snapshot(wire(request)?).await
+                    MaintenanceClient::new(channel.clone()).snapshot(channels.identity.sign(wire(request)?)).await
                 })?;
                 let stream = stream.into_inner();
                 let by_wire = stream.map(|message| message.and_then(|message| wire(&message)));
@@ -264,7 +398,7 @@ impl Link {
             }
             Self::Doors(doors) => {
                 let stream = somewhere!(doors, {
-                    let request = Request::new(*request);
+                    let request = doors.identity.sign(*request);
                     async |door: &LocalClient| {
                         door.ask(|services| async move { services.maintenance.snapshot(request).await }).await
                     }
@@ -282,17 +416,25 @@ impl Link {
         &self,
         request: pb::LeaseKeepAliveRequest,
     ) -> Result<Option<pb::LeaseKeepAliveResponse>, Status> {
+        known!(self, self.renew_once(request).await)
+    }
+
+    async fn renew_once(
+        &self,
+        request: pb::LeaseKeepAliveRequest,
+    ) -> Result<Option<pb::LeaseKeepAliveResponse>, Status> {
         match self {
             Self::Network(channels, _) => somewhere!(channels, async |channel: &Channel| {
-                let requests = tokio_stream::iter([wire(&request)?]);
+                let requests = channels.identity.sign(tokio_stream::iter([wire(&request)?]));
                 let mut answers = LeaseClient::new(channel.clone()).lease_keep_alive(requests).await?.into_inner();
                 answers.message().await?.map(|answer| wire(&answer)).transpose()
             }),
             Self::Doors(doors) => {
                 somewhere!(doors, {
+                    let requests = Streaming::from_stream(Box::pin(tokio_stream::iter([Ok(request)])));
+                    let requests = doors.identity.sign(requests);
                     let asking = move |services: Arc<crate::local_client::Services>| async move {
-                        let requests = Streaming::from_stream(Box::pin(tokio_stream::iter([Ok(request)])));
-                        let mut answers = services.lease.lease_keep_alive(Request::new(requests)).await?.into_inner();
+                        let mut answers = services.lease.lease_keep_alive(requests).await?.into_inner();
                         Ok(Response::new(answers.next().await.transpose()?))
                     };
                     async move |door: &LocalClient| door.ask(asking).await
@@ -312,7 +454,7 @@ impl Link {
                 channels.move_on();
                 let gate = gates.open(appetite);
                 let requests = ReceiverStream::new(requests).filter_map(|request| wire(&request).ok());
-                let mut request = Request::new(requests);
+                let mut request = channels.identity.sign(requests);
                 let number = gate.to_string().parse().map_err(|_| Status::internal("digits are lawful"))?;
                 request.metadata_mut().insert(GATE, number);
                 let responses = WatchClient::new(channels.way().clone()).watch(request).await?.into_inner();
@@ -323,7 +465,8 @@ impl Link {
                 for _ in doors.ways.iter().skip(1).filter(|_| !doors.way().is_open()) {
                     doors.move_on();
                 }
-                doors.way().watch(requests, appetite).map(Watching::Door)
+                doors.visited.store(doors.at.load(Ordering::Relaxed) % doors.ways.len(), Ordering::Relaxed);
+                doors.way().watch(doors.identity.sign(requests), appetite).map(Watching::Door)
             }
         }
     }

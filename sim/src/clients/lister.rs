@@ -1,13 +1,15 @@
 //! Lists before it watches, as Kubernetes' clients do: page by page at the revision of the first one. What comes behind that is a watcher's.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use detcd_proto::etcdserverpb as pb;
 
+use super::context::ClientContext;
 use super::link::Link;
 use super::{NO_ANSWER, PATIENCE, failed};
-use crate::record::{Answer, Ask, Outcome, Recorder, Trace};
+use crate::record::{Answer, Ask, Outcome};
 use crate::timeline::TraceEvent;
 
 /// The first number of such a client among those that ask for keys.
@@ -22,15 +24,14 @@ pub struct Lister {
     id: u64,
     /// Keys on a page.
     page: i64,
-    recorder: Recorder,
-    trace: Trace,
+    context: Arc<ClientContext>,
 }
 
 impl Lister {
     /// The lists of a client that watches.
     #[must_use]
-    pub const fn new(watcher: u64, page: i64, recorder: Recorder, trace: Trace) -> Self {
-        Self { id: FIRST + watcher, page, recorder, trace }
+    pub fn new(watcher: u64, page: i64, context: &Arc<ClientContext>) -> Self {
+        Self { id: FIRST + watcher, page, context: Arc::clone(context) }
     }
 
     /// Lists a range to its end, and says at which revision. Whatever goes wrong – nobody there, a compaction of that revision – makes it nothing, after a pause.
@@ -52,17 +53,21 @@ impl Lister {
 
     /// One page, which is an operation like any other.
     async fn ask(&self, link: &Link, request: &pb::RangeRequest) -> Option<pb::RangeResponse> {
-        let (ask, invoked, client) = (Ask::Range(request.clone()), self.recorder.begin(), self.id);
-        self.trace.note(&[client, invoked, ask.digest()], || format!("lister {client} asks {invoked}: {ask:?}"));
-        self.trace.show(|| TraceEvent::Asked { client, invoked, text: ask.sketch() });
+        let (ask, invoked, client) = (Ask::Range(request.clone()), self.context.recorder.begin(), self.id);
+        self.context
+            .trace
+            .note(&[client, invoked, ask.digest()], || format!("lister {client} asks {invoked}: {ask:?}"));
+        self.context.trace.show(|| TraceEvent::Asked { client, invoked, text: ask.sketch() });
         let (outcome, response) = match tokio::time::timeout(PATIENCE, link.range(request)).await {
             Ok(Ok(response)) => (Outcome::Answered(Answer::Range(response.clone())), Some(response)),
             Ok(Err(status)) => (failed(&status), None),
             Err(_) => (Outcome::Uncertain(NO_ANSWER.to_owned()), None),
         };
-        self.trace.note(&[client, invoked, outcome.digest()], || format!("lister {client} got {invoked}: {outcome:?}"));
-        self.trace.show(|| TraceEvent::Answered { invoked, text: outcome.sketch() });
-        self.recorder.end((client, link.place()), ask, invoked, outcome);
+        self.context
+            .trace
+            .note(&[client, invoked, outcome.digest()], || format!("lister {client} got {invoked}: {outcome:?}"));
+        self.context.trace.show(|| TraceEvent::Answered { invoked, text: outcome.sketch() });
+        self.context.recorder.end((client, link.place()), ask, invoked, outcome);
         response
     }
 }

@@ -2,18 +2,23 @@
 //!
 //! A client has one operation under way at a time; what it saw goes into the history, with nothing left out.
 
+pub mod administrator;
+pub mod context;
+pub mod identity;
 mod invalid_requests;
 pub mod keys;
 pub mod lease;
 pub mod link;
 pub mod lister;
+pub mod locker;
 pub mod quota;
+pub mod restricted;
 pub mod snapshots;
+pub(crate) mod start;
 pub mod watcher;
 pub mod workload;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use detcd_io::entropy::Entropy;
@@ -21,10 +26,12 @@ use detcd_proto::etcdserverpb as pb;
 use madsim::time::Instant;
 use tonic::{Code, Status};
 
+use self::context::ClientContext;
 use self::link::{Link, is_elsewhere};
 use self::workload::Workload;
-use crate::options::{Load, Options, PATIENCE_MILLIS, chance};
-use crate::record::{Answer, Ask, NO_SPACE, Outcome, Recorder, Trace};
+use crate::check::rights::is_refusal;
+use crate::options::{PATIENCE_MILLIS, chance};
+use crate::record::{Answer, Ask, Outcome};
 use crate::timeline::TraceEvent;
 
 /// How long those wait who are no clients of the load.
@@ -43,22 +50,17 @@ pub struct Client {
     id: u64,
     link: Link,
     workload: Workload,
-    load: Load,
-    has_quota: bool,
     dice: Entropy,
-    recorder: Recorder,
-    trace: Trace,
+    context: Arc<ClientContext>,
 }
 
 impl Client {
     /// Client `id` of a run.
     #[must_use]
-    pub fn new(id: u64, link: Link, options: &Options, recorder: Recorder, trace: Trace) -> Self {
-        let (seed, load) = (options.seed, &options.load);
-        let mut dice = Entropy::seeded(seed.wrapping_add(id.wrapping_mul(0x9e37_79b9_7f4a_7c15)));
-        let workload = Workload::new(id, dice.draw(0, u64::MAX), load);
-        let has_quota = options.member.quota_bytes > 0;
-        Self { id, link, workload, load: load.clone(), has_quota, dice, recorder, trace }
+    pub fn new(id: u64, context: &Arc<ClientContext>) -> Self {
+        let mut dice = Entropy::seeded(context.seed_of(id));
+        let workload = Workload::new(id, dice.draw(0, u64::MAX), &context.options.load);
+        Self { id, link: context.link_of(id), workload, dice, context: Arc::clone(context) }
     }
 
     /// Its number.
@@ -67,12 +69,13 @@ impl Client {
         self.id
     }
 
-    /// Works until it is told to end. (A flag and no channel: tokio's `watch` wakes its receivers in an order of its own.)
-    pub async fn run(mut self, is_over: Arc<AtomicBool>) {
+    /// Works until it is told to end.
+    pub async fn run(mut self) {
         // A gap of 0 to `widest` between two beginnings: half of it in the mean.
-        let widest = 2 * self.load.clients * 1_000_000 / self.load.rate;
+        let load = &self.context.options.load;
+        let widest = 2 * load.clients * 1_000_000 / load.rate;
         let mut next = Instant::now();
-        while !is_over.load(Ordering::Relaxed) {
+        while !self.context.finish.is_near() {
             next = (next + Duration::from_micros(self.dice.draw(0, widest))).max(Instant::now());
             tokio::time::sleep_until(next).await;
             self.operate().await;
@@ -90,30 +93,30 @@ impl Client {
     /// One operation, from its draw to its record.
     pub async fn operate(&mut self) {
         let ask = self.workload.draw();
-        let is_impatient = chance(&mut self.dice, self.load.impatience);
+        let is_impatient = chance(&mut self.dice, self.context.options.load.impatience);
         let patience = if is_impatient {
             Duration::from_millis(self.dice.draw(1, IMPATIENCE_MILLIS_MAX))
         } else if matches!(&ask, Ask::Compact(request) if request.physical) {
             // It is answered when all of the sweep is done.
             SWEEP_PATIENCE
         } else {
-            Duration::from_millis(self.load.patience_millis)
+            Duration::from_millis(self.context.options.load.patience_millis)
         };
-        let invoked = self.recorder.begin();
+        let invoked = self.context.recorder.begin();
         let id = self.id;
-        self.trace.note(&[id, invoked, ask.digest()], || format!("client {id} asks {invoked}: {ask:?}"));
-        self.trace.show(|| TraceEvent::Asked { client: id, invoked, text: ask.sketch() });
+        self.context.trace.note(&[id, invoked, ask.digest()], || format!("client {id} asks {invoked}: {ask:?}"));
+        self.context.trace.show(|| TraceEvent::Asked { client: id, invoked, text: ask.sketch() });
         let answered = tokio::time::timeout(patience, self.send(&ask)).await;
         let outcome = match answered {
             Ok(Ok(answer)) => Outcome::Answered(answer),
-            Ok(Err(status)) => failed_under(self.has_quota, &status),
+            Ok(Err(status)) => self.context.failed(&status),
             Err(_) if is_impatient => Outcome::Uncertain(GIVEN_UP.to_owned()),
             Err(_) => Outcome::Uncertain(NO_ANSWER.to_owned()),
         };
-        self.trace.note(&[id, invoked, outcome.digest()], || format!("client {id} got {invoked}: {outcome:?}"));
-        self.trace.show(|| TraceEvent::Answered { invoked, text: outcome.sketch() });
+        self.context.trace.note(&[id, invoked, outcome.digest()], || format!("client {id} got {invoked}: {outcome:?}"));
+        self.context.trace.show(|| TraceEvent::Answered { invoked, text: outcome.sketch() });
         self.workload.learn(&ask, &outcome);
-        self.recorder.end((id, self.link.place()), ask, invoked, outcome);
+        self.context.recorder.end((id, self.link.place()), ask, invoked, outcome);
     }
 
     async fn send(&self, ask: &Ask) -> Result<Answer, Status> {
@@ -147,17 +150,9 @@ impl Client {
     }
 }
 
-/// The same where the member has a quota: who is told that there is no room may have written all the same.
-fn failed_under(has_quota: bool, status: &Status) -> Outcome {
-    match failed(status) {
-        Outcome::Refused(text) if has_quota && text == NO_SPACE => Outcome::Uncertain(text),
-        outcome => outcome,
-    }
-}
-
 fn failed(status: &Status) -> Outcome {
     let text = status.message().to_owned();
-    if is_elsewhere(status) {
+    if is_elsewhere(status) || is_refusal(&text) {
         return Outcome::Refused(text);
     }
     match status.code() {

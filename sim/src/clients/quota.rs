@@ -1,7 +1,6 @@
 //! Whoever looks after a store with a quota: sees the alarm, makes room, lowers the alarm.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,10 +8,11 @@ use detcd_io::entropy::Entropy;
 use detcd_proto::etcdserverpb as pb;
 use pb::alarm_request::AlarmAction;
 
+use super::context::ClientContext;
 use super::link::Link;
 use super::{NO_ANSWER, PATIENCE, failed};
-use crate::options::{Options, chance};
-use crate::record::{Answer, Ask, Outcome, Recorder, Trace};
+use crate::options::{chance, dice_of};
+use crate::record::{Answer, Ask, Outcome};
 use crate::timeline::TraceEvent;
 
 /// Its number.
@@ -22,21 +22,20 @@ pub const STEWARD: u64 = 300;
 pub struct QuotaClient {
     link: Link,
     dice: Entropy,
-    recorder: Recorder,
-    trace: Trace,
+    context: Arc<ClientContext>,
 }
 
 impl QuotaClient {
     /// The steward of a run.
     #[must_use]
-    pub fn new(link: Link, options: &Options, recorder: Recorder, trace: Trace) -> Self {
-        let dice = Entropy::seeded(options.seed ^ 0x0073_7465_7761_7264);
-        Self { link, dice, recorder, trace }
+    pub fn new(context: &Arc<ClientContext>) -> Self {
+        let dice = dice_of(context.options.seed, "steward");
+        Self { link: context.link(), dice, context: Arc::clone(context) }
     }
 
     /// Works until it is told to end.
-    pub async fn run(mut self, is_over: Arc<AtomicBool>) {
-        while !is_over.load(Ordering::Relaxed) {
+    pub async fn run(mut self) {
+        while !self.context.finish.is_near() {
             tokio::time::sleep(Duration::from_millis(self.dice.draw(100, 3_000))).await;
             let raised = self.alarm(AlarmAction::Get, pb::AlarmMember::default()).await;
             for alarm in raised.into_iter().filter(|alarm| alarm.alarm == i32::from(pb::AlarmType::Nospace)) {
@@ -54,7 +53,7 @@ impl QuotaClient {
         let pb::AlarmMember { member_id, alarm } = alarm;
         let request = pb::AlarmRequest { action: action.into(), member_id, alarm };
         let answered = tokio::time::timeout(PATIENCE, self.link.alarm(&request)).await;
-        self.trace.line(|| format!("steward: {action:?} {answered:?}"));
+        self.context.trace.line(|| format!("steward: {action:?} {answered:?}"));
         answered.ok().and_then(Result::ok).map_or_else(Vec::new, |response| response.alarms)
     }
 
@@ -68,23 +67,23 @@ impl QuotaClient {
         self.record(Ask::Compact(request), async { self.link.compact(&request).await.map(Answer::Compact) }).await;
         if chance(&mut self.dice, 700) {
             let done = tokio::time::timeout(PATIENCE, self.link.defragment(&pb::DefragmentRequest {})).await;
-            self.trace.line(|| format!("steward: defragment {done:?}"));
+            self.context.trace.line(|| format!("steward: defragment {done:?}"));
         }
     }
 
     /// One operation like any other client's.
     async fn record(&self, ask: Ask, asking: impl Future<Output = Result<Answer, tonic::Status>>) -> Option<Answer> {
-        let invoked = self.recorder.begin();
-        self.trace.show(|| TraceEvent::Asked { client: STEWARD, invoked, text: ask.sketch() });
+        let invoked = self.context.recorder.begin();
+        self.context.trace.show(|| TraceEvent::Asked { client: STEWARD, invoked, text: ask.sketch() });
         let outcome = match tokio::time::timeout(PATIENCE, asking).await {
             Ok(Ok(answer)) => Outcome::Answered(answer),
             Ok(Err(status)) => failed(&status),
             Err(_) => Outcome::Uncertain(NO_ANSWER.to_owned()),
         };
-        self.trace.note(&[STEWARD, invoked, outcome.digest()], || format!("steward: {ask:?} {outcome:?}"));
-        self.trace.show(|| TraceEvent::Answered { invoked, text: outcome.sketch() });
+        self.context.trace.note(&[STEWARD, invoked, outcome.digest()], || format!("steward: {ask:?} {outcome:?}"));
+        self.context.trace.show(|| TraceEvent::Answered { invoked, text: outcome.sketch() });
         let answer = if let Outcome::Answered(answer) = &outcome { Some(answer.clone()) } else { None };
-        self.recorder.end((STEWARD, self.link.place()), ask, invoked, outcome);
+        self.context.recorder.end((STEWARD, self.link.place()), ask, invoked, outcome);
         answer
     }
 }

@@ -1,16 +1,15 @@
 //! Whoever looks after copies: defragments stores, now of this member, now of that one, and takes snapshots of them, while everybody else works.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use detcd_io::entropy::Entropy;
 use detcd_proto::etcdserverpb as pb;
 
+use super::context::ClientContext;
 use super::link::Link;
-use crate::options::{Options, chance};
-use crate::record::{Operation, Recorder, Trace};
-use crate::run::newest;
+use crate::options::{chance, dice_of};
+use crate::record::Operation;
 
 /// How long a defragmentation or a snapshot may take on a slow disk.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -46,25 +45,22 @@ impl TakenSnapshots {
 pub struct SnapshotClient {
     link: Link,
     dice: Entropy,
-    /// The mean of milliseconds between two of its deeds.
-    millis: u64,
-    archive: TakenSnapshots,
-    recorder: Recorder,
-    trace: Trace,
+    context: Arc<ClientContext>,
 }
 
 impl SnapshotClient {
     /// The archivist of a run.
     #[must_use]
-    pub fn new(link: Link, options: &Options, archive: TakenSnapshots, (recorder, trace): (Recorder, Trace)) -> Self {
-        let dice = Entropy::seeded(options.seed ^ 0x6172_6368_6976);
-        Self { link, dice, millis: options.load.upkeep_millis, archive, recorder, trace }
+    pub fn new(context: &Arc<ClientContext>) -> Self {
+        let dice = dice_of(context.options.seed, "archiv");
+        Self { link: context.link(), dice, context: Arc::clone(context) }
     }
 
     /// Works until it is told to end.
-    pub async fn run(mut self, is_over: Arc<AtomicBool>) {
-        while !is_over.load(Ordering::Relaxed) {
-            tokio::time::sleep(Duration::from_millis(self.dice.draw(1, 2 * self.millis))).await;
+    pub async fn run(mut self) {
+        let millis = self.context.options.load.upkeep_millis;
+        while !self.context.finish.is_near() {
+            tokio::time::sleep(Duration::from_millis(self.dice.draw(1, 2 * millis))).await;
             let places = self.link.places() as u64;
             if places > 1 {
                 let place = self.dice.draw(0, places - 1);
@@ -82,25 +78,27 @@ impl SnapshotClient {
 
     async fn defragment(&self) {
         let answered = tokio::time::timeout(PATIENCE, self.link.defragment(&pb::DefragmentRequest {})).await;
-        self.trace.line(|| format!("archivist: defragment {answered:?}"));
+        self.context.trace.line(|| format!("archivist: defragment {answered:?}"));
     }
 
     async fn snapshot(&mut self) {
-        let asked = self.recorder.history().events();
+        let asked = self.context.recorder.history().events();
         let taken = tokio::time::timeout(PATIENCE, self.take()).await;
-        self.trace.line(|| format!("archivist: snapshot {:?}", taken.as_ref().map(|t| t.as_ref().map(Vec::len))));
+        self.context
+            .trace
+            .line(|| format!("archivist: snapshot {:?}", taken.as_ref().map(|t| t.as_ref().map(Vec::len))));
         if let Ok(Ok(pieces)) = taken {
-            self.archive.taken().push(Taken { known: self.known(asked), pieces });
+            self.context.snapshots.taken().push(Taken { known: self.known(asked), pieces });
         }
     }
 
     /// What the member had answered anybody with before `asked`. One of several may have forgotten at a start what others still know.
     fn known(&self, asked: u64) -> i64 {
-        let (history, place) = (self.recorder.history(), self.link.place());
+        let (history, place) = (self.context.recorder.history(), self.link.place());
         let is_alone = self.link.places() == 1;
         let begin = if is_alone { 0 } else { history.begin_of_life(place) };
         let counts = |told: &&Operation| told.place == place && begin < told.invoked && told.completed <= asked;
-        history.operations.iter().filter(counts).map(newest).max().unwrap_or(1)
+        history.operations.iter().filter(counts).map(Operation::revision).max().unwrap_or(1)
     }
 
     async fn take(&mut self) -> Result<Vec<pb::SnapshotResponse>, tonic::Status> {

@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,11 +15,12 @@ use pb::watch_request::RequestUnion;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 
+use super::context::ClientContext;
 use super::keys::Keys;
 use super::link::{Link, Watching};
 use super::lister::Lister;
-use crate::options::{Options, WatchLoad, chance, pick};
-use crate::record::{Recorder, Trace, Watched, Watches};
+use crate::options::{chance, dice_of, pick};
+use crate::record::Watched;
 use crate::timeline::TraceEvent;
 
 /// The longest time that a stream is left alone.
@@ -35,36 +35,15 @@ const ASKS_MAX: usize = 64;
 /// The first number that the client gives a watcher. Numbers that a member chooses are below.
 const OWN_FIRST: i64 = 1_000_000;
 
-/// When a run is over, and what must have been seen by then.
-#[derive(Clone, Default)]
-pub struct Finish {
-    is_over: Arc<AtomicBool>,
-    revision: Arc<AtomicI64>,
-}
-
-impl Finish {
-    /// Nothing is written after `revision` any more: whoever has seen everything up to it may end.
-    pub fn at(&self, revision: i64) {
-        self.revision.store(revision, Ordering::Relaxed);
-        self.is_over.store(true, Ordering::Relaxed);
-    }
-
-    fn revision(&self) -> Option<i64> {
-        self.is_over.load(Ordering::Relaxed).then(|| self.revision.load(Ordering::Relaxed))
-    }
-}
-
 /// A client that watches.
 pub struct Watcher {
     client: u64,
     link: Link,
-    load: WatchLoad,
     /// Its lists, if it lists what it watches.
     lister: Option<Lister>,
     keys: Keys,
     dice: Entropy,
-    watches: Watches,
-    trace: Trace,
+    context: Arc<ClientContext>,
     /// What it wants to watch, and from where on.
     wanted: BTreeMap<i64, Want>,
     last: i64,
@@ -126,28 +105,33 @@ struct Open {
 impl Watcher {
     /// Client `client` of a run.
     #[must_use]
-    pub fn new(client: u64, link: Link, options: &Options, record: (Recorder, Watches, Trace)) -> Self {
-        let (seed, keys) = (options.seed, Keys::of(&options.load));
-        let dice = Entropy::seeded(seed.wrapping_add(client.wrapping_mul(0x9e37_79b9_7f4a_7c15)) ^ 0x7761_7463_6865);
-        let (recorder, watches, trace) = record;
-        let (load, wanted) = (options.watch.clone(), BTreeMap::new());
+    pub fn new(client: u64, context: &Arc<ClientContext>) -> Self {
         // Every other client of such a run.
-        let page = load.page.filter(|_| client.is_multiple_of(2));
-        let lister = page.map(|page| Lister::new(client, page, recorder, trace.clone()));
-        let (asks, heard) = (Asks::default(), Heard { revision: 1, changes: Instant::now(), end: None });
-        Self { client, link, load, lister, keys, dice, watches, trace, wanted, last: 0, asks, heard }
+        let page = context.options.watch.page.filter(|_| client.is_multiple_of(2));
+        Self {
+            client,
+            link: context.link(),
+            lister: page.map(|page| Lister::new(client, page, context)),
+            keys: Keys::of(&context.options.load),
+            dice: dice_of(context.seed_of(client), "watche"),
+            context: Arc::clone(context),
+            wanted: BTreeMap::new(),
+            last: 0,
+            asks: Asks::default(),
+            heard: Heard { revision: 1, changes: Instant::now(), end: None },
+        }
     }
 
     /// Watches until everything is over and seen.
-    pub async fn run(mut self, finish: Finish) {
+    pub async fn run(mut self) {
         loop {
-            let has_seen = self.has_seen(&finish);
-            if has_seen || self.is_late(&finish) {
-                self.watches.end(self.client, has_seen);
+            let has_seen = self.has_seen();
+            if has_seen || self.is_late() {
+                self.context.watches.end(self.client, has_seen);
                 return;
             }
             let was_served = match self.open().await {
-                Some(mut open) => self.read(&mut open, &finish).await,
+                Some(mut open) => self.read(&mut open).await,
                 None => false,
             };
             if !was_served {
@@ -158,15 +142,15 @@ impl Watcher {
     }
 
     /// Whether every watcher was told of everything.
-    fn has_seen(&self, finish: &Finish) -> bool {
-        let Some(revision) = finish.revision() else { return false };
-        let has_seen = |want: &Want| self.watches.next_of(want.record?).map(|next| revision < next);
+    fn has_seen(&self) -> bool {
+        let Some(revision) = self.context.finish.revision() else { return false };
+        let has_seen = |want: &Want| self.context.watches.next_of(want.record?).map(|next| revision < next);
         self.last > 0 && self.asks.unlawful == 0 && self.wanted.values().all(|want| has_seen(want).unwrap_or(false))
     }
 
     /// Whether everything is over, and has been for too long.
-    fn is_late(&mut self, finish: &Finish) -> bool {
-        if finish.revision().is_none() {
+    fn is_late(&mut self) -> bool {
+        if self.context.finish.revision().is_none() {
             return false;
         }
         let since = *self.heard.end.get_or_insert_with(Instant::now);
@@ -180,7 +164,7 @@ impl Watcher {
             self.list().await?;
         }
         let (asks, requests) = mpsc::channel(ASKS_MAX);
-        let responses = self.link.watch(requests, self.load.appetite).await.ok()?;
+        let responses = self.link.watch(requests, self.context.options.watch.appetite).await.ok()?;
         let open = Open { asks, responses };
         self.asks = Asks::default();
         while self.lacks() {
@@ -195,7 +179,7 @@ impl Watcher {
 
     /// Whether it wants fewer watchers than it should.
     fn lacks(&self) -> bool {
-        (self.wanted.len() as u64) < self.load.watchers
+        (self.wanted.len() as u64) < self.context.options.watch.watchers
     }
 
     /// Lists a range, and wants to watch it from there on.
@@ -239,7 +223,7 @@ impl Watcher {
             key,
             range_end,
             start_revision,
-            progress_notify: chance(&mut self.dice, 500) || self.load.trusts,
+            progress_notify: chance(&mut self.dice, 500) || self.context.options.watch.trusts,
             filters,
             prev_kv: chance(&mut self.dice, 500),
             watch_id: 0,
@@ -259,7 +243,7 @@ impl Watcher {
     /// Asks for a watcher, where it left off.
     fn create(&mut self, place: i64) {
         let want = self.wanted.get_mut(&place).expect("it is wanted");
-        if let Some(next) = want.record.take().and_then(|record| self.watches.next_of(record)) {
+        if let Some(next) = want.record.take().and_then(|record| self.context.watches.next_of(record)) {
             want.request.start_revision = next;
         }
         if want.is_nameless() {
@@ -284,7 +268,7 @@ impl Watcher {
 
     /// Asks for progress, unless it relies on being told.
     fn ask_how_far(&mut self) {
-        if !self.load.trusts {
+        if !self.context.options.watch.trusts {
             self.asks.pending.push(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
         }
     }
@@ -300,12 +284,12 @@ impl Watcher {
     }
 
     /// Reads until the stream breaks, or the client has had enough of it. Whether there was anything to read.
-    async fn read(&mut self, open: &mut Open, finish: &Finish) -> bool {
-        let enough = self.dice.draw(1, self.load.responses_max);
+    async fn read(&mut self, open: &mut Open) -> bool {
+        let enough = self.dice.draw(1, self.context.options.watch.responses_max);
         // Who always left in the middle of a response that comes in pieces would never get beyond it.
         let (mut read, mut is_piece) = (0, false);
         while read < enough || is_piece {
-            if self.has_seen(finish) || self.is_late(finish) {
+            if self.has_seen() || self.is_late() {
                 return true;
             }
             if self.send(open).is_err() {
@@ -315,15 +299,15 @@ impl Watcher {
                 Ok(Ok(Some(response))) => {
                     is_piece = response.fragment;
                     self.take(&response);
-                    self.pause(finish).await;
+                    self.pause().await;
                     open.responses.done();
                 }
                 Ok(_) => return read > 0,
                 Err(_) => self.ask_how_far(),
             }
-            self.meddle(finish);
+            self.meddle();
             read += 1;
-            if self.lister.is_some() && self.lacks() && finish.revision().is_none() {
+            if self.lister.is_some() && self.lacks() && self.context.finish.revision().is_none() {
                 return true;
             }
         }
@@ -343,23 +327,25 @@ impl Watcher {
     }
 
     /// Reads slowly, if it is that kind of client.
-    async fn pause(&mut self, finish: &Finish) {
-        if finish.revision().is_none() && chance(&mut self.dice, self.load.pauses_of(self.client)) {
-            tokio::time::sleep(Duration::from_millis(self.dice.draw(1, self.load.pause_millis))).await;
+    async fn pause(&mut self) {
+        if self.context.finish.revision().is_none()
+            && chance(&mut self.dice, self.context.options.watch.pauses_of(self.client))
+        {
+            tokio::time::sleep(Duration::from_millis(self.dice.draw(1, self.context.options.watch.pause_millis))).await;
         }
     }
 
     /// Now and then: asks for progress, gives a watcher up, wants another one. In the end gives up what waits for a future that does not come.
-    fn meddle(&mut self, finish: &Finish) {
+    fn meddle(&mut self) {
         if chance(&mut self.dice, 60) {
             self.ask_how_far();
         }
-        if finish.revision().is_none() && chance(&mut self.dice, 10) {
+        if self.context.finish.revision().is_none() && chance(&mut self.dice, 10) {
             self.ask_for_nothing();
         }
         let named = self.wanted.iter().filter(|(_, want)| want.id.is_some()).map(|(place, _)| *place);
         let named: Vec<i64> = named.collect();
-        if let Some(revision) = finish.revision() {
+        if let Some(revision) = self.context.finish.revision() {
             let waits = |place: &i64| revision < self.wanted[place].request.start_revision;
             for place in named.into_iter().filter(waits).collect::<Vec<_>>() {
                 self.cancel(place);
@@ -378,7 +364,7 @@ impl Watcher {
     fn film(&self, response: &pb::WatchResponse) {
         let pb::WatchResponse { header, created, canceled, events, .. } = response;
         let revision = header.as_ref().map_or(0, |header| header.revision);
-        self.trace.show(|| {
+        self.context.trace.show(|| {
             let keys = events.iter().filter_map(|event| event.kv.as_ref());
             let keys: Vec<_> = keys.map(|kv| format!("{}@{}", kv.key.escape_ascii(), kv.mod_revision)).collect();
             let what = match (created, canceled) {
@@ -399,7 +385,7 @@ impl Watcher {
         let revision = header.as_ref().map_or(0, |header| header.revision);
         let ends = u64::from(*created) | u64::from(*canceled) << 1 | (events.len() as u64) << 2;
         let facts = [client, id.cast_unsigned(), revision.cast_unsigned(), last.cast_unsigned(), ends];
-        self.trace.note(&facts, || {
+        self.context.trace.note(&facts, || {
             format!("watcher {client}, {id} got {revision} {created} {canceled}, {} changes up to {last}", events.len())
         });
         self.film(response);
@@ -411,13 +397,13 @@ impl Watcher {
         }
         if id == -1 && response.events.is_empty() {
             for want in self.wanted.values() {
-                want.record.into_iter().for_each(|record| self.watches.add(record, response));
+                want.record.into_iter().for_each(|record| self.context.watches.add(record, response));
             }
             return;
         }
         let Some(place) = self.place_of(response) else {
             if let Some(record) = self.asks.given_up.get(&id) {
-                self.watches.add(*record, response);
+                self.context.watches.add(*record, response);
             }
             return;
         };
@@ -425,11 +411,11 @@ impl Watcher {
         match want.record {
             None if response.created => {
                 let watched = Watched::new(client, want.request.clone(), response);
-                want.record = Some(self.watches.begin(watched));
+                want.record = Some(self.context.watches.begin(watched));
             }
             None => {}
             Some(record) => {
-                self.watches.add(record, response);
+                self.context.watches.add(record, response);
                 self.heard.changes = if events.is_empty() { self.heard.changes } else { Instant::now() };
             }
         }

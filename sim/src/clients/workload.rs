@@ -13,7 +13,7 @@ use detcd_proto::mvccpb;
 use super::invalid_requests;
 use super::keys::{Crowd, Keys};
 use crate::check::request_rules::REQUEST_BYTES_MAX;
-use crate::options::{Load, Weights, chance, pick};
+use crate::options::{Load, Weights, chance, dice_of, pick};
 use crate::record::{Answer, Ask, Outcome};
 
 /// The requests of one client.
@@ -53,10 +53,10 @@ impl Workload {
         Self {
             client,
             dice: Entropy::seeded(seed),
-            dice_of_rewrites: Entropy::seeded(seed ^ 0x7265_7772),
-            dice_of_laws: Entropy::seeded(seed ^ 0x6c61_7773),
-            dice_of_crowds: Entropy::seeded(seed ^ 0x6372_6f77),
-            dice_of_sizes: Entropy::seeded(seed ^ 0x7369_7a65),
+            dice_of_rewrites: dice_of(seed, "rewr"),
+            dice_of_laws: dice_of(seed, "laws"),
+            dice_of_crowds: dice_of(seed, "crow"),
+            dice_of_sizes: dice_of(seed, "size"),
             keys: Keys::of(load),
             load: load.clone(),
             values: 0,

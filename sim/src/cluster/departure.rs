@@ -1,29 +1,29 @@
-//! The leader is removed by a request to another member while clients write: how long does nobody get an answer?
+//! The leader leaves while clients write, told to end or removed by a request to another member: how long does nobody get an answer?
 //!
-//! Who applies the removal first is a matter of disks, and each has a speed of its own, drawn from the seed: now the leader is the first, now the others, who then know before it does that it does not
+//! Who applies a removal first is a matter of disks, and each has a speed of its own, drawn from the seed: now the leader is the first, now the others, who then know before it does that it does not
 //! belong to them any more. Everything else is in order, so whatever makes writes wait for as long as an election timeout is a hand-over that failed.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use detcd_core::ids::MemberId;
 use detcd_io::entropy::Entropy;
 use detcd_proto::etcdserverpb as pb;
 use madsim::runtime::Handle;
 
 use super::members::Cluster;
 use super::options::ClusterOptions;
-use super::sweep::accompany;
+use super::sweep::LOOK;
 use crate::check::quiet_period::QuietPeriod;
 use crate::check::{Promise, Violation};
 use crate::clients::Client;
+use crate::clients::context::ClientContext;
 use crate::clients::link::Link;
-use crate::clients::snapshots::TakenSnapshots;
 use crate::leases::{Span, now};
+use crate::machine::Crash;
 use crate::mutants::Mutant;
-use crate::options::{Kind, Options, Weights, pick};
-use crate::record::{History, Lines, Outcome, Recorder, Trace, Watches};
-use crate::run::on_thread;
+use crate::options::{Kind, Options, Weights, dice_of, pick};
+use crate::record::{History, Lines, Outcome, Recorder, Trace};
+use crate::run::{Members as _, end, on_thread};
 
 /// The longest that a call of a disk takes, in milliseconds, of which each member has one; a sync takes up to four times as long.
 const SLOW_MILLIS: [u64; 4] = [0, 1, 3, 6];
@@ -36,9 +36,18 @@ const RATE: u64 = 400;
 const PATIENCE_MILLIS: u64 = 200;
 /// As long as members must know each other before one of them may be removed, and a little more.
 const ACQUAINTANCE: Duration = Duration::from_secs(6);
-/// How long clients write before the removal and after it: longer than an election timeout and the election that follows.
+/// How long clients write before the leader leaves and after it: longer than an election timeout and the election that follows.
 const BEFORE: Duration = Duration::from_millis(300);
 const AFTER: Duration = Duration::from_secs(4);
+
+/// How the leader leaves.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Departure {
+    /// It is told to end, and starts again.
+    Stopped,
+    /// Another member is asked to remove it.
+    Removed,
+}
 
 /// A cluster of three to five members.
 fn scenario(seed: u64) -> Options {
@@ -56,49 +65,60 @@ fn scenario(seed: u64) -> Options {
 ///
 /// # Errors
 /// A promise was broken.
-pub fn play(seed: u64, mutant: Option<Mutant>, lines: Lines) -> Result<Duration, Violation> {
+pub fn play(seed: u64, departure: Departure, mutant: Option<Mutant>, lines: Lines) -> Result<Duration, Violation> {
     let options = scenario(seed);
-    on_thread(seed, move || async move { acts(&options, mutant, Trace::new(lines)).await })?
+    on_thread(seed, move || async move { acts(&options, departure, mutant, Trace::new(lines)).await })?
 }
 
-async fn acts(options: &Options, mutant: Option<Mutant>, trace: Trace) -> Result<Duration, Violation> {
-    let (recorder, settled) = (Recorder::default(), Arc::new(AtomicBool::new(true)));
-    let mut cluster = Cluster::new(options, mutant, (&trace, &recorder));
-    let all = cluster.ways();
-    let client = |id: u64| Client::new(id, all.link(options.kind), options, recorder.clone(), trace.clone());
-    cluster.recover(&settled).await?;
+async fn acts(
+    options: &Options,
+    departure: Departure,
+    mutant: Option<Mutant>,
+    trace: Trace,
+) -> Result<Duration, Violation> {
+    let recorder = Recorder::default();
+    let mut cluster = Cluster::new(options, mutant, &trace, &recorder);
+    let context = ClientContext::new(options, &cluster.worlds, &trace, &recorder);
+    let client = |id: u64| Client::new(id, &context);
+    cluster.recover().await?;
     cluster.rest(ACQUAINTANCE).await?;
-    let mut dice = Entropy::seeded(options.seed ^ 0x6469_736b_7300);
+    let mut dice = dice_of(options.seed, "disks\0");
     for world in &cluster.worlds {
         world.machine().look().trouble.slow_millis = pick(&mut dice, &SLOW_MILLIS);
     }
 
-    let is_over = Arc::new(AtomicBool::new(false));
     let outside = Handle::current().create_node().name("outside").build();
-    let writers: Vec<_> = (0..CLIENTS).map(|id| outside.spawn(client(id).run(Arc::clone(&is_over)))).collect();
+    let writers: Vec<_> = (0..CLIENTS).map(|id| outside.spawn(client(id).run())).collect();
     cluster.rest(BEFORE).await?;
     let leader = cluster.ledger.leader().expect("there is one");
-    let (leaves, link) = (cluster.net.id_at(leader).0, all.link(options.kind));
+    let (leaves, link) = (cluster.net.id_at(leader).0, context.link());
     let asked = (leader + 1 + dice.draw(0, options.cluster.members as u64 - 2) as usize) % options.cluster.members;
     let since = now();
-    trace.line(|| format!("{leaves:x} at {leader} is removed by {asked}"));
-    accompany(&mut cluster, remove(link, asked, leaves)).await?;
-    cluster.rest(AFTER).await?;
-    is_over.store(true, Ordering::Relaxed);
-    for writer in writers {
-        accompany(&mut cluster, async { writer.await.expect("a panic ends the run") }).await?;
+    trace.line(|| format!("{leaves:x} at {leader} leaves: {departure:?}"));
+    match departure {
+        Departure::Stopped => cluster.worlds[leader].machine().crash(Crash::Stop),
+        Departure::Removed => cluster.accompany(LOOK, remove(link, asked, leaves)).await?,
     }
-    if !cluster.ledger.has_removed(detcd_core::ids::MemberId(leaves)) {
-        return Err(Violation::new(Promise::Progress, "the leader was not removed".to_owned()));
+    cluster.rest(AFTER).await?;
+    context.finish.begin();
+    for writer in writers {
+        cluster.accompany(LOOK, async { writer.await.expect("a panic ends the run") }).await?;
+    }
+    let has_left = match departure {
+        Departure::Stopped => cluster.ledger.leader() != Some(leader),
+        Departure::Removed => cluster.ledger.has_removed(MemberId(leaves)),
+    };
+    if !has_left {
+        return Err(Violation::new(Promise::Progress, format!("the leader did not leave: {departure:?}")));
     }
     let stall = longest_pause(&recorder.history(), (since, since + AFTER));
 
-    cluster.relieve_disks();
-    cluster.recover(&settled).await?;
+    cluster.relieve();
+    cluster.recover().await?;
     cluster.ledger.heal();
-    let calm = QuietPeriod::from(recorder.begin());
-    accompany(&mut cluster, client(CLIENTS).run_some(CLIENTS)).await?;
-    cluster.end(options, &trace, (&recorder, &Watches::default(), &TakenSnapshots::default()), &calm).await?;
+    let quiet = QuietPeriod::from(recorder.begin());
+    cluster.accompany(LOOK, client(CLIENTS).run_some(CLIENTS)).await?;
+    end(&mut cluster, &context, &quiet).await?;
     Ok(stall)
 }
 

@@ -5,17 +5,19 @@ use std::time::Duration;
 
 use detcd_core::ids::{LeaseId, MemberId};
 use detcd_core::membership;
-use detcd_server::cluster::forward::{Asking, ForwardError, MemberClient, Versions};
+use detcd_proto::etcdserverpb as pb;
+use detcd_server::auth::{Administrator, Caller};
+use detcd_server::cluster::forward::{Asking, ForwardError, HashTold, MemberClient, Versions};
+use detcd_server::cluster::promotions::PromoteError;
 use detcd_server::cluster::publish::CLUSTER_VERSION;
 use detcd_server::context::ServerContext;
+use detcd_server::grpc::maintenance::MaintenanceService;
 use detcd_server::lease::LeaseSeen;
 use tonic::Status;
 
 use super::net::Net;
 use crate::store::SimBackend;
 
-/// Words of a leader that a learner is not promoted.
-const REFUSALS: [&str; 2] = ["can only promote a learner", "member not found"];
 /// How long a call may take.
 const PATIENCE: Duration = Duration::from_secs(2);
 
@@ -75,15 +77,15 @@ impl MemberClient for SimForward {
         self.call(&urls, |_| std::future::ready(Ok(true)))
     }
 
-    fn promote(&self, urls: Vec<String>, id: u64) -> Asking<Vec<membership::Member>> {
+    fn promote(&self, urls: Vec<String>, id: u64, token: Option<String>) -> Asking<Vec<membership::Member>> {
         let asking = self.call(&urls, move |member| async move {
-            // The binary's other end says no with a code of HTTP, and everything but these texts counts as another attempt's turn.
-            match member.promote_as_leader(MemberId(id)).await {
+            // As the binary, which has a code of HTTP for what is wrong with the learner; everything else is another attempt's turn.
+            let caller = Caller::with_token::<pb::MemberPromoteRequest>(token.as_deref().map(str::as_bytes));
+            let by = member.administrator(caller).await?;
+            match member.promote_as_leader(&by, MemberId(id)).await {
                 Ok(members) => Ok(Ok(members)),
-                Err(status) if REFUSALS.iter().any(|text| status.message().contains(text)) => {
-                    Ok(Err(ForwardError::Refused(status.message().to_owned())))
-                }
-                Err(status) => Err(status),
+                Err(PromoteError::Learner(why)) => Ok(Err(ForwardError::NotPromoted(why))),
+                Err(why) => Err(why.into()),
             }
         });
         Box::pin(async { asking.await? })
@@ -91,5 +93,13 @@ impl MemberClient for SimForward {
 
     fn versions(&self, urls: Vec<String>) -> Asking<Versions> {
         self.call(&urls, |_| std::future::ready(Ok(Versions { server: CLUSTER_VERSION })))
+    }
+
+    fn hash_keys(&self, urls: Vec<String>, _cluster: u64, revision: i64) -> Asking<HashTold> {
+        self.call(&urls, move |member| async move {
+            let told = MaintenanceService::new(member).hash_of_keys(&Administrator::MEMBER, revision).await?;
+            let current = told.header.map_or(0, |header| header.revision);
+            Ok(HashTold { hash: told.hash, compacted: told.compact_revision, current })
+        })
     }
 }

@@ -8,8 +8,9 @@ use detcd_io::entropy::Entropy;
 use detcd_proto::etcdserverpb as pb;
 
 use super::net::Net;
+use crate::clients::context::ClientContext;
 use crate::clients::link::Link;
-use crate::options::{Options, pick};
+use crate::options::{dice_of, pick};
 use crate::record::Trace;
 
 /// How long an answer may take.
@@ -26,9 +27,10 @@ pub(crate) struct LeaderMover {
 
 impl LeaderMover {
     /// The one of a run with this network.
-    pub(crate) fn new(link: Link, net: Net, options: &Options, trace: Trace) -> Self {
-        let dice = Entropy::seeded(options.seed ^ 0x6d6f_7665);
-        Self { link, net, millis: options.cluster.move_millis, dice, trace }
+    pub(crate) fn new(context: &ClientContext, net: Net) -> Self {
+        let (options, trace) = (&context.options, context.trace.clone());
+        let dice = dice_of(options.seed, "move");
+        Self { link: context.link(), net, millis: options.cluster.move_millis, dice, trace }
     }
 
     /// Works until everything is healed.

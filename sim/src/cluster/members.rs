@@ -1,12 +1,12 @@
-//! A run of a cluster: members and network with their troubles, then everything healed, then the oracles.
+//! The members of a cluster in a run: started, healed, levelled and stopped together, over a network with troubles of its own.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use detcd_core::ids::MemberId;
 use madsim::runtime::Handle;
+use madsim::task::JoinHandle;
 use madsim::time::Instant;
 
 use super::leader_mover::LeaderMover;
@@ -14,24 +14,21 @@ use super::net::Net;
 use super::node_config::NodeConfig;
 use super::operator::Operator;
 use super::partitions::{Blackouts, Partitions};
-use crate::check::cluster::{self, Left};
 use crate::check::consensus::Ledger;
 use crate::check::quiet_period::QuietPeriod;
-use crate::check::replay::has_log;
 use crate::check::{Promise, Violation};
-use crate::clients::link::Endpoints;
-use crate::clients::snapshots::TakenSnapshots;
-use crate::clients::watcher::Finish;
+use crate::clients::context::ClientContext;
+use crate::clients::start::spawn_on_node;
 use crate::fault_schedule::FaultSchedule;
 use crate::gauges::Gauges;
 use crate::leases::LeaseRecorder;
-use crate::machine::{ActiveFaults, Machine};
+use crate::machine::Machine;
 use crate::mutants::Mutant;
 use crate::options::Options;
 use crate::read_gate::ReadGates;
-use crate::record::{Recorder, Trace, Watches};
-use crate::run::{newest, note_end, start_archivist, start_clients, start_holders, start_steward, start_watchers};
-use crate::world::{World, log_dir};
+use crate::record::{Recorder, Trace};
+use crate::run::{FATE, Members};
+use crate::world::World;
 
 /// How long after healing operations may still be in doubt: a request that was lost before waits so long for its answer.
 const SETTLE: Duration = Duration::from_secs(3);
@@ -45,76 +42,20 @@ const LAGGARD_MILLIS: u64 = 25;
 const LEVEL_PATIENCE: Duration = Duration::from_secs(10);
 
 /// The cluster, and what is known of it.
-pub(super) struct Cluster {
+pub(crate) struct Cluster {
     pub(super) worlds: Vec<World>,
     pub(super) net: Net,
     pub(super) ledger: Ledger,
     leases: LeaseRecorder,
-}
-
-/// Plays it.
-///
-/// # Errors
-/// The first broken promise.
-pub(crate) async fn play(
-    options: &Options,
-    mutant: Option<Mutant>,
-    trace: &Trace,
-    recorder: &Recorder,
-) -> Result<(), Violation> {
-    trace.line(|| format!("{options:?}"));
-    let mut cluster = Cluster::new(options, mutant, (trace, recorder));
-    let ways = cluster.ways();
-    let is_over = Arc::new(AtomicBool::new(false));
-    let mut clients = start_clients(options, &ways, (trace, recorder), &is_over);
-    clients.extend(start_holders(options, (&ways, &cluster.leases), (trace, recorder), &is_over));
-    let mover = LeaderMover::new(ways.link(options.kind), cluster.net.clone(), options, trace.clone());
-    let (is_healed, is_settled) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
-    let orders = cluster.worlds.iter().map(|world| world.operator()).collect();
-    let line = (ways.link(options.kind), cluster.net.clone());
-    let operator = Operator::new(options, line, orders, trace.clone());
-    let operating = operator.run(Arc::clone(&is_healed), Arc::clone(&is_settled));
-    let ip = "10.0.7.1".parse().expect("an address");
-    clients.push(Handle::current().create_node().name("operator").ip(ip).build().spawn(operating));
-    let ip = "10.0.6.1".parse().expect("an address");
-    let mover_node = Handle::current().create_node().name("mover").ip(ip).build();
-    clients.push(mover_node.spawn(mover.run(Arc::clone(&is_healed))));
-    let (watches, finish) = (Watches::default(), Finish::default());
-    let watchers = start_watchers(options, &ways, (recorder, &watches, trace), &finish);
-    let archive = TakenSnapshots::default();
-    clients.extend(start_archivist(options, &ways, (trace, recorder), (&archive, &is_over)));
-    clients.extend(start_steward(options, &ways, (trace, recorder), &is_over));
-    cluster.suffer(options).await?;
-    trace.line(|| "healed".to_owned());
-    is_healed.store(true, Ordering::Relaxed);
-    cluster.recover(&is_settled).await?;
-    cluster.rest(options.faults.slowest_call() + SETTLE).await?;
-    cluster.ledger.heal();
-    let calm = QuietPeriod { laggard: cluster.slow_one_down(options), ..QuietPeriod::from(recorder.begin()) };
-    cluster.rest(Duration::from_secs(options.calm_seconds)).await?;
-    cluster.relieve_disks();
-    is_over.store(true, Ordering::Relaxed);
-    let (recorded, is_done) = (recorder.clone(), Arc::new(AtomicBool::new(false)));
-    let done = Arc::clone(&is_done);
-    let last_words = tokio::spawn(async move {
-        for client in clients {
-            client.await.expect("a panic ends the run");
-        }
-        finish.at(recorded.history().operations.iter().map(newest).max().unwrap_or(1));
-        for watcher in watchers {
-            watcher.await.expect("a panic ends the run");
-        }
-        done.store(true, Ordering::Relaxed);
-    });
-    while !is_done.load(Ordering::Relaxed) {
-        cluster.rest(LOOK).await?;
-    }
-    last_words.await.expect("a panic ends the run");
-    cluster.end(options, trace, (recorder, &watches, &archive), &calm).await
+    /// Whether operators shall let the members be.
+    is_healed: Arc<AtomicBool>,
+    /// Whether nobody is about to join or to leave.
+    is_settled: Arc<AtomicBool>,
 }
 
 impl Cluster {
-    pub(super) fn new(options: &Options, mutant: Option<Mutant>, (trace, recorder): (&Trace, &Recorder)) -> Self {
+    /// Members that were never started.
+    pub(crate) fn new(options: &Options, mutant: Option<Mutant>, trace: &Trace, recorder: &Recorder) -> Self {
         let founders = options.cluster.members;
         let places = options.cluster.places();
         let ledger = Ledger::new(trace.clone());
@@ -122,8 +63,7 @@ impl Cluster {
         let (leases, gates) = (LeaseRecorder::default(), ReadGates::default());
         let world = |place: usize| {
             let seed = seed_of(options, place);
-            let machine = Machine::new(seed, seed ^ 0x6661_7465, trace.of_member(place));
-            machine.look().recorder = recorder.of_member(place);
+            let machine = Machine::new(seed, seed ^ FATE, trace.of_member(place), recorder.of_member(place));
             let (net, ledger) = (net.clone(), ledger.clone());
             let seat = NodeConfig { place, founders, pre_vote: options.cluster.pre_vote, net, ledger };
             let mut world = World::seated(&options.of_member(place), machine, mutant, Some(seat));
@@ -136,39 +76,18 @@ impl Cluster {
         let outside = Handle::current().create_node().name("network").build();
         outside.spawn(net.clone().run());
         outside.spawn(Gauges::watch_all(gauges, net.clone()));
-        Self { worlds, net, ledger, leases }
+        let (is_healed, is_settled) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(true)));
+        Self { worlds, net, ledger, leases, is_healed, is_settled }
     }
 
-    /// The ways of clients to all members.
-    pub(super) fn ways(&self) -> Endpoints {
-        let gates = self.worlds[0].ways().gates.clone();
-        Endpoints::to_all(self.worlds.iter().map(|world| world.ways().door.clone()).collect(), gates)
+    /// Somebody who changes who belongs to it.
+    pub(super) fn operator(&self, context: &ClientContext) -> Operator {
+        Operator::new(context, self.net.clone(), self.worlds.iter().map(World::operator).collect())
     }
 
-    /// The first phase.
-    async fn suffer(&mut self, options: &Options) -> Result<(), Violation> {
-        let end = Instant::now() + Duration::from_secs(options.trouble_seconds);
-        let plan = (options.cluster.storms, options.cluster.weather);
-        let storm = Partitions::new(options.seed, plan, self.net.clone(), self.ledger.clone(), self.leases.clone());
-        let storm = tokio::spawn(storm.rage(end));
-        let machines = self.worlds.iter().map(|world| world.machine().clone()).collect();
-        let blackouts = tokio::spawn(Blackouts::new(options, machines).strike(end));
-        let reign = |mut world: World, place: usize| {
-            let (faults, seed) = (options.faults.clone(), seed_of(options, place));
-            let troubles = FaultSchedule::new(faults, seed, options.trouble_seconds, &world);
-            async move { (troubles.reign(&mut world).await, world) }
-        };
-        self.each_at(reign).await?;
-        storm.await.expect("a panic ends the run");
-        blackouts.await.expect("a panic ends the run");
-        self.net.mend();
-        self.relieve_disks();
-        self.worlds.iter().for_each(|world| world.machine().crash_at(None));
-        Ok(())
-    }
-
-    pub(super) fn relieve_disks(&self) {
-        self.worlds.iter().for_each(|world| world.machine().look().trouble = ActiveFaults::default());
+    /// Nothing is wrong with any machine from now on.
+    pub(super) fn relieve(&self) {
+        self.worlds.iter().for_each(|world| world.machine().relieve());
     }
 
     /// Lets the disk of a follower be slow from now on, if the run has one. Says who it is.
@@ -181,7 +100,7 @@ impl Cluster {
     }
 
     /// Waits until everything is in order: whoever belongs to the cluster serves and follows the same leader, and nobody else runs.
-    pub(super) async fn recover(&mut self, is_settled: &AtomicBool) -> Result<(), Violation> {
+    pub(super) async fn recover(&mut self) -> Result<(), Violation> {
         let end = Instant::now() + RECOVERY_PATIENCE;
         loop {
             self.rest(LOOK).await?;
@@ -189,7 +108,7 @@ impl Cluster {
             let is_late = |world: &&World| world.is_wanted() != world.is_serving() || self.is_removed(world);
             let late: Vec<usize> =
                 self.worlds.iter().enumerate().filter(|(_, world)| is_late(world)).map(|(place, _)| place).collect();
-            let is_settled = is_settled.load(Ordering::Relaxed);
+            let is_settled = self.is_settled.load(Ordering::Relaxed);
             if late.is_empty() && is_settled && self.is_led() {
                 return Ok(());
             }
@@ -210,7 +129,7 @@ impl Cluster {
         let leaders: Vec<_> = wanted
             .map(|place| {
                 let (member, _) = self.net.housed(place)?;
-                let gauges = member.asker().gauges();
+                let gauges = member.driver().gauges();
                 gauges.leader().map(|leader| (leader, gauges.term()))
             })
             .collect();
@@ -231,26 +150,25 @@ impl Cluster {
         world.place().is_some_and(|place| world.is_up() && self.ledger.has_removed(self.net.id_at(place)))
     }
 
-    /// Lets time pass. Who met trouble at the last moment may end after it, and is started again.
-    pub(super) async fn rest(&mut self, time: Duration) -> Result<(), Violation> {
-        let end = Instant::now() + time;
-        self.each(|mut world| async move {
-            while Instant::now() < end {
-                if !world.is_up() && world.is_wanted() {
-                    world.start();
-                }
-                world.watch(end.saturating_duration_since(Instant::now())).await;
-            }
-            (world.check(), world)
-        })
-        .await
+    /// Lets somebody work to the end, and starts members that are down. Looks every so often whether that is over.
+    pub(super) async fn accompany(
+        &mut self,
+        pause: Duration,
+        work: impl Future<Output = ()> + Send + 'static,
+    ) -> Result<(), Violation> {
+        let working = tokio::spawn(work);
+        while !working.is_finished() {
+            self.rest(pause).await?;
+        }
+        working.await.expect("a panic ends the run");
+        Ok(())
     }
 
     /// Waits until all members have applied the same.
     async fn level(&mut self) -> Result<(), Violation> {
         let end = Instant::now() + LEVEL_PATIENCE;
         loop {
-            let applied = |place| self.net.housed(place).map(|(member, _)| member.asker().gauges().applied());
+            let applied = |place| self.net.housed(place).map(|(member, _)| member.driver().gauges().applied());
             let wanted = (0..self.worlds.len()).filter(|place| self.worlds[*place].is_wanted());
             let places: Vec<_> = wanted.map(applied).collect();
             if places.iter().all(|place| *place == places[0]) {
@@ -262,39 +180,6 @@ impl Cluster {
             }
             self.rest(Duration::from_millis(20)).await?;
         }
-    }
-
-    /// Nobody writes any more: the members come to the same place, stop in order, and are judged.
-    pub(super) async fn end(
-        &mut self,
-        options: &Options,
-        trace: &Trace,
-        told: (&Recorder, &Watches, &TakenSnapshots),
-        calm: &QuietPeriod,
-    ) -> Result<(), Violation> {
-        self.level().await?;
-        self.each(|mut world| async { (world.stop().await, world) }).await?;
-        self.judge(options, trace, told, calm)
-    }
-
-    /// All oracles, over what is left.
-    fn judge(
-        &self,
-        options: &Options,
-        trace: &Trace,
-        told: (&Recorder, &Watches, &TakenSnapshots),
-        calm: &QuietPeriod,
-    ) -> Result<(), Violation> {
-        for world in &self.worlds {
-            note_end(world.machine(), trace);
-        }
-        let has_log = |world: &World| has_log(world.machine(), &log_dir(&world.options.member));
-        let used = self.worlds.iter().filter(|world| world.is_wanted() || has_log(world));
-        let members: Vec<Left<'_>> = used.map(Left::of).collect();
-        let quotas: Vec<u64> = self.worlds.iter().map(|world| world.options.member.quota_bytes).collect();
-        let mut leases = self.leases.history();
-        (leases.lives, leases.is_of_several) = (self.ledger.reigns(), true);
-        cluster::judge(options, &members, told, &leases, (&self.ledger, &quotas, calm))
     }
 
     /// Does something with all members at once.
@@ -319,6 +204,78 @@ impl Cluster {
         }
         // What members agree on comes first: the rest may follow from it.
         self.ledger.check().and_then(|()| self.net.check()).and(outcome)
+    }
+}
+
+impl Members for Cluster {
+    fn worlds(&self) -> &[World] {
+        &self.worlds
+    }
+
+    fn start_operators(&self, context: &ClientContext) -> Vec<JoinHandle<()>> {
+        let mover = LeaderMover::new(context, self.net.clone());
+        self.is_settled.store(false, Ordering::Relaxed);
+        let operating = self.operator(context).run(Arc::clone(&self.is_healed), Arc::clone(&self.is_settled));
+        [
+            spawn_on_node("operator", (7, 1), operating),
+            spawn_on_node("mover", (6, 1), mover.run(Arc::clone(&self.is_healed))),
+        ]
+        .into()
+    }
+
+    async fn inject_faults(&mut self, options: &Options) -> Result<(), Violation> {
+        let end = Instant::now() + Duration::from_secs(options.trouble_seconds);
+        let plan = (options.cluster.storms, options.cluster.weather);
+        let storm = Partitions::new(options.seed, plan, self.net.clone(), self.ledger.clone(), self.leases.clone());
+        let storm = tokio::spawn(storm.rage(end));
+        let machines = self.worlds.iter().map(|world| world.machine().clone()).collect();
+        let blackouts = tokio::spawn(Blackouts::new(options, machines).strike(end));
+        let reign = |mut world: World, place: usize| {
+            let (faults, seed) = (options.faults.clone(), seed_of(options, place));
+            let troubles = FaultSchedule::new(faults, seed, options.trouble_seconds, &world);
+            async move { (troubles.reign(&mut world).await, world) }
+        };
+        self.each_at(reign).await?;
+        storm.await.expect("a panic ends the run");
+        blackouts.await.expect("a panic ends the run");
+        self.net.mend();
+        self.relieve();
+        self.is_healed.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    async fn heal(&mut self, context: &ClientContext) -> Result<QuietPeriod, Violation> {
+        self.recover().await?;
+        self.rest(context.options.faults.slowest_call() + SETTLE).await?;
+        self.ledger.heal();
+        let laggard = self.slow_one_down(&context.options);
+        Ok(QuietPeriod { laggard, ..QuietPeriod::from(context.recorder.begin()) })
+    }
+
+    /// Who met trouble at the last moment may end after it, and is started again.
+    async fn rest(&mut self, time: Duration) -> Result<(), Violation> {
+        let end = Instant::now() + time;
+        self.each(|mut world| async move {
+            while Instant::now() < end {
+                if !world.is_up() && world.is_wanted() {
+                    world.start();
+                }
+                world.watch(end.saturating_duration_since(Instant::now())).await;
+            }
+            (world.check(), world)
+        })
+        .await
+    }
+
+    async fn wait_for(&mut self, work: impl Future<Output = ()> + Send + 'static) -> Result<(), Violation> {
+        self.relieve();
+        self.accompany(LOOK, work).await
+    }
+
+    /// At the same place in the log.
+    async fn stop(&mut self) -> Result<(), Violation> {
+        self.level().await?;
+        self.each(|mut world| async { (world.stop().await, world) }).await
     }
 }
 

@@ -37,7 +37,7 @@ use super::options::NetworkFaults;
 use crate::check::consensus::Ledger;
 use crate::check::{Promise, Violation};
 use crate::leases::now;
-use crate::options::chance;
+use crate::options::{chance, dice_of};
 use crate::record::Trace;
 use crate::store::SimBackend;
 use crate::timeline::TraceEvent;
@@ -86,7 +86,7 @@ struct Socket {
     since: Option<Instant>,
     is_paused: bool,
     held: Vec<Packet>,
-    spooler: Option<SnapshotReceiverHandle>,
+    receiver_handle: Option<SnapshotReceiverHandle>,
     /// Where it reaches whom.
     peers: BTreeMap<MemberId, usize>,
     directory: Option<Directory>,
@@ -166,7 +166,7 @@ impl Net {
     pub fn new(places: usize, seed: u64, ledger: Ledger, trace: Trace) -> Self {
         let inner = Inner {
             weather: NetworkFaults::FAIR,
-            dice: Entropy::seeded(seed ^ 0x006e_6574),
+            dice: dice_of(seed, "net"),
             sockets: (0..places).map(|_| Socket::default()).collect(),
             cut: BTreeSet::new(),
             ways: vec![vec![Way::default(); places]; places],
@@ -221,13 +221,13 @@ impl Net {
         self.look().violation.clone().map_or(Ok(()), Err)
     }
 
-    /// A new life of the member at `place`: its line. The stores that others send go to `spooler`; `others` are those whom one that joins was told of.
+    /// A new life of the member at `place`: its line. The stores that others send go to `receiver_handle`; `others` are those whom one that joins was told of.
     #[must_use]
     pub fn join(
         &self,
         place: usize,
         who: Metadata,
-        spooler: SnapshotReceiverHandle,
+        receiver_handle: SnapshotReceiverHandle,
         others: &[membership::Member],
     ) -> Peers {
         let (inbox, arrivals) = inbox();
@@ -235,7 +235,8 @@ impl Net {
         let mut inner = self.look();
         let socket = &mut inner.sockets[place];
         *socket = Socket { id: who.member, is_paused: socket.is_paused, ..Socket::default() };
-        (socket.inbox, socket.spooler, socket.since) = (Some(inbox), Some(spooler), Some(Instant::now()));
+        (socket.inbox, socket.receiver_handle, socket.since) =
+            (Some(inbox), Some(receiver_handle), Some(Instant::now()));
         socket.directory = Some(directory.clone());
         drop(inner);
         let transport = Arc::new(Wire::new(self.clone(), place));
@@ -537,7 +538,7 @@ impl Inner {
 
 impl Socket {
     fn has_removed(&self, id: MemberId) -> bool {
-        self.directory.as_ref().is_some_and(|directory| directory.standing(id) == PeerStatus::Removed)
+        self.directory.as_ref().is_some_and(|directory| directory.status_of(id) == PeerStatus::Removed)
     }
 }
 

@@ -99,15 +99,15 @@ impl NodeConfig {
         .into()
     }
 
-    /// A new life's line to the others; the stores that they send go to `spooler`. One that joins was told of `others`.
+    /// A new life's line to the others; the stores that they send go to `receiver_handle`. One that joins was told of `others`.
     #[must_use]
     pub fn line(
         &self,
         who: Metadata,
-        spooler: SnapshotReceiverHandle,
+        receiver_handle: SnapshotReceiverHandle,
         others: &[Member],
     ) -> (Peers, Arc<dyn MemberClient>) {
-        let peers = self.net.join(self.place, who, spooler, others);
+        let peers = self.net.join(self.place, who, receiver_handle, others);
         self.ledger.end(self.place);
         (peers, Arc::new(SimForward::new(self.net.clone(), self.place)))
     }

@@ -22,8 +22,9 @@ use tonic::Status;
 use super::net::{Net, founding_ids};
 use super::node_config::peer_url;
 use super::options::Operations;
+use crate::clients::context::ClientContext;
 use crate::clients::link::Link;
-use crate::options::{Options, chance, pick};
+use crate::options::{chance, dice_of, pick};
 use crate::orders::Order;
 use crate::record::Trace;
 
@@ -77,26 +78,22 @@ pub(crate) struct Operator {
 type Answered = Result<(), Status>;
 
 impl Operator {
-    /// The one of a run, with this way to the members.
-    pub(crate) fn new(
-        options: &Options,
-        (link, net): (Link, Net),
-        orders: Vec<mpsc::UnboundedSender<Order>>,
-        trace: Trace,
-    ) -> Self {
+    /// The one of a run, who gives these orders to whoever looks after the members.
+    pub(crate) fn new(context: &ClientContext, net: Net, orders: Vec<mpsc::UnboundedSender<Order>>) -> Self {
+        let options = &context.options;
         let founders = founding_ids(options.cluster.members);
         let holds = |place: usize| founders.get(place).map_or(Berth::Vacant, |id| Berth::Holds(*id));
         Self {
             berths: (0..net.places()).map(holds).collect(),
-            link,
+            link: context.link(),
             net,
             orders,
             founders,
             removed: BTreeSet::new(),
             operations: options.cluster.operations,
             doubt: Instant::now(),
-            dice: Entropy::seeded(options.seed ^ 0x6f70_6572),
-            trace,
+            dice: dice_of(options.seed, "oper"),
+            trace: context.trace.clone(),
         }
     }
 
@@ -230,7 +227,7 @@ impl Operator {
             (AddVoter | AddLearner, Some(place)) => (MemberId(0), peer_url(place)),
             (Promote, _) if !learners.is_empty() => (learners[0].id, String::new()),
             (Remove, _) if may_remove => (any.id, String::new()),
-            (RemoveLeader, _) if may_remove => (member.asker().gauges().leader().unwrap_or(any.id), String::new()),
+            (RemoveLeader, _) if may_remove => (member.driver().gauges().leader().unwrap_or(any.id), String::new()),
             (Lose, _) if voters.len() > 2 && self.bears_loss_of(any.id, &voters) => {
                 return self.lose(any.id, &table, member.identity().cluster);
             }

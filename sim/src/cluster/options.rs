@@ -2,10 +2,9 @@
 
 use detcd_io::entropy::Entropy;
 use detcd_io::store::online_copy::Chunk;
-use detcd_io::store::overlay::OverlayMax;
 
 use crate::clients::keys::Crowd;
-use crate::options::{MemberOptions, Options, chance, pick};
+use crate::options::{MemberOptions, Options, SWEEP_ROWS, chance, dice_of, draw_overlay_max, pick};
 use crate::store::ROW_BYTES;
 
 /// Entries that stay in memory for slow members: so many that no run forgets any, as by default, and so few that members need stores, but more than are written while one is on its way.
@@ -189,7 +188,7 @@ impl ClusterOptions {
 
 /// Makes a run of one member one of several.
 pub(crate) fn widen(options: &mut Options) {
-    let mut dice = Entropy::seeded(options.seed ^ 0x636c_7573_7465_7220);
+    let mut dice = dice_of(options.seed, "cluster ");
     options.cluster = ClusterOptions {
         members: pick(&mut dice, &[3, 3, 3, 3, 3, 3, 5, 5, 1]),
         weather: NetworkFaults::draw(&mut dice),
@@ -202,7 +201,7 @@ pub(crate) fn widen(options: &mut Options) {
         mixed: None,
         has_laggard: false,
     };
-    options.cluster.storms.swizzles = pick(&mut Entropy::seeded(options.seed ^ 0x7377_697a_7a6c_6500), &[0, 0, 400]);
+    options.cluster.storms.swizzles = pick(&mut dice_of(options.seed, "swizzle\0"), &[0, 0, 400]);
     if chance(&mut dice, 400) {
         options.cluster.operations = Operations::draw(&mut dice);
     }
@@ -223,11 +222,7 @@ pub(crate) fn widen(options: &mut Options) {
     options.faults.slow.millis = pick(&mut dice, &[0, 0, 12_000]);
     options.faults.pause_millis = pick(&mut dice, &[0, 0, 8_000]);
     options.faults.only_leaders = chance(&mut dice, 300);
-    if options.member.quota_bytes > 0 {
-        // A full disk is refused with the same words.
-        options.faults.full_millis = 0;
-    }
-    let mut dice_of_stores = Entropy::seeded(options.seed ^ 0x7374_6f72_6573);
+    let mut dice_of_stores = dice_of(options.seed, "stores");
     if chance(&mut dice_of_stores, 100) {
         // Whoever is away for some seconds needs a store, and its machine crashes around it.
         (options.member.snapshot_entries, options.member.catch_up_entries) = (100, 200);
@@ -235,7 +230,7 @@ pub(crate) fn widen(options: &mut Options) {
         options.faults.at_stores = pick(&mut dice_of_stores, &[300, 700]);
         options.cluster.members = options.cluster.members.max(3);
     }
-    let mut dice_of_leases = Entropy::seeded(options.seed ^ 0x6c65_6173_6573);
+    let mut dice_of_leases = dice_of(options.seed, "leases");
     match dice_of_leases.draw(1, 1_000) {
         1..=60 => holders_under(options, Leaders::Pause),
         61..=100 => holders_under(options, Leaders::Move),
@@ -245,8 +240,8 @@ pub(crate) fn widen(options: &mut Options) {
     options.cluster.has_laggard = options.cluster.members >= 3
         && options.cluster.operations == Operations::NONE
         && options.load.patience_millis >= 2_000
-        && chance(&mut Entropy::seeded(options.seed ^ 0x6c61_6767_6172_6400), 300);
-    let mut dice_of_mixture = Entropy::seeded(options.seed ^ 0x6d69_7874_7572_6500);
+        && chance(&mut dice_of(options.seed, "laggard\0"), 300);
+    let mut dice_of_mixture = dice_of(options.seed, "mixture\0");
     if chance(&mut dice_of_mixture, 300) {
         options.cluster.mixed = Some(dice_of_mixture.draw(0, u64::MAX));
     }
@@ -307,13 +302,9 @@ impl MemberOptions {
         self.snapshot_entries = pick(dice, &SNAPSHOT);
         self.catch_up_entries = pick(dice, &CATCH_UP);
         self.election_millis = pick(dice, &ELECTION);
-        self.steps.sweep_rows = pick(dice, &[1_000, 1_000, 20, 3]);
+        self.steps.sweep_rows = pick(dice, &SWEEP_ROWS);
         self.steps.draw(dice);
-        self.overlay_max = OverlayMax::default();
-        if chance(dice, 300) {
-            let (operations, bytes) = (pick(dice, &[1, 10, 50]), pick(dice, &[100, 5_000]));
-            self.overlay_max = OverlayMax { operations, bytes };
-        }
+        self.overlay_max = draw_overlay_max(dice);
         if self.quota_bytes > 0 {
             let more = dice.draw(0, 300) * ROW_BYTES;
             self.quota_bytes = pick(dice, &[self.quota_bytes, self.quota_bytes + more, NO_QUOTA]);

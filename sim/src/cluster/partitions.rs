@@ -11,7 +11,7 @@ use super::options::{NetworkFaults, PartitionOptions};
 use crate::check::consensus::Ledger;
 use crate::leases::LeaseRecorder;
 use crate::machine::{Crash, Machine};
-use crate::options::{Options, chance, pick};
+use crate::options::{Options, chance, dice_of, pick};
 
 /// The shortest cut, in milliseconds.
 const SHORTEST_MILLIS: u64 = 50;
@@ -48,7 +48,7 @@ pub(crate) struct Blackouts {
 impl Blackouts {
     /// Those of a run on these machines.
     pub(crate) fn new(options: &Options, machines: Vec<Machine>) -> Self {
-        let dice = Entropy::seeded(options.seed ^ 0x6461_726b);
+        let dice = dice_of(options.seed, "dark");
         Self { machines, crashes: options.faults.crashes.clone(), millis: options.cluster.blackout_millis, dice }
     }
 
@@ -89,8 +89,8 @@ impl Partitions {
         ledger: Ledger,
         leases: LeaseRecorder,
     ) -> Self {
-        let dice = Entropy::seeded(seed ^ 0x0073_746f_726d);
-        let dice_of_swizzles = Entropy::seeded(seed ^ 0x7377_697a_7a6c_6564);
+        let dice = dice_of(seed, "storm");
+        let dice_of_swizzles = dice_of(seed, "swizzled");
         Self { net, ledger, leases, storms, weather, dice, dice_of_swizzles }
     }
 

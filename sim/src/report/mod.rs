@@ -32,7 +32,7 @@ pub struct Source<'a> {
     /// The options, and what was taken away from those that the seed drew.
     pub options: &'a Options,
     /// What was taken away.
-    pub less: &'a Overrides,
+    pub overrides: &'a Overrides,
     /// The seed that was asked for; the options' own may be other dice.
     pub seed: u64,
     /// The name of the bug in it, if somebody put one there.
@@ -52,8 +52,8 @@ impl Source<'_> {
     #[must_use]
     pub fn command(&self) -> String {
         let mut line = format!("make sim KIND={} SEED={} N=1", self.options.kind.word(), self.seed);
-        if !self.less.is_nothing() {
-            let _ = write!(line, " LESS={}", self.less);
+        if !self.overrides.is_nothing() {
+            let _ = write!(line, " OVERRIDES={}", self.overrides);
         }
         if let Some(mutant) = self.mutant {
             let _ = write!(line, " MUTANT={mutant}");

@@ -13,6 +13,7 @@ use bytes::Bytes;
 
 use super::{Change, History, KeyIndex, Kind, Slot};
 use crate::ids::Revision;
+use crate::mutants::mutated;
 use crate::mvcc::hash::RowKind;
 
 /// What one step of a compaction found.
@@ -35,18 +36,13 @@ impl KeyIndex {
         let start = from.map_or(Bound::Unbounded, Bound::Included);
         let mut swept = CompactedStep::default();
         let mut gone = Vec::new();
-        let cut = Cut {
-            revision,
-            #[cfg(mutants)]
-            mutant: self.mutant,
-        };
         self.keys.walk_mut(start, |key, slot| {
             if swept.visited == work_max || work_max <= swept.dead.len() {
                 swept.resume = Some(key.to_bytes());
                 return ControlFlow::Break(());
             }
             swept.visited += 1;
-            if slot.compact(cut, &mut swept.dead) == Left::Nothing {
+            if slot.compact(revision, &mut swept.dead) == Left::Nothing {
                 gone.push(key.to_vec());
             }
             ControlFlow::Continue(())
@@ -58,46 +54,6 @@ impl KeyIndex {
     }
 }
 
-#[cfg(mutants)]
-impl KeyIndex {
-    /// Drops tombstones that no earlier change of their key stands before, as an index has it that was made without them (etcd issue 19179).
-    pub fn forget_first_tombstones(&mut self) {
-        let mut gone = Vec::new();
-        self.keys.walk_mut(Bound::Unbounded, |key, slot| {
-            let Slot::Often(history) = slot else { return ControlFlow::Continue(()) };
-            if history.changes.first().is_some_and(|first| first.kind == Kind::Tombstone) {
-                match history.changes.len() {
-                    1 => gone.push(key.to_vec()),
-                    _ => history.drop_first(1),
-                }
-            }
-            ControlFlow::Continue(())
-        });
-        for key in gone {
-            self.keys.remove(&key);
-        }
-    }
-}
-
-/// Where a compaction cuts.
-#[derive(Clone, Copy, Debug)]
-struct Cut {
-    revision: i64,
-    #[cfg(mutants)]
-    mutant: Option<super::Mutant>,
-}
-
-/// Whether a compaction carries the named bug. Always `false`, and free, in a normal build.
-macro_rules! mutated {
-    ($cut:expr, $mutant:ident) => {{
-        #[cfg(mutants)]
-        let mutated = $cut.mutant == Some(super::Mutant::$mutant);
-        #[cfg(not(mutants))]
-        let mutated = false;
-        mutated
-    }};
-}
-
 /// What a compaction leaves of a key.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Left {
@@ -106,7 +62,7 @@ enum Left {
 }
 
 impl Slot {
-    fn compact(&mut self, cut: Cut, dead: &mut Vec<(Revision, RowKind)>) -> Left {
+    fn compact(&mut self, cut: i64, dead: &mut Vec<(Revision, RowKind)>) -> Left {
         // A single put is the newest change of a live key.
         let Self::Often(history) = self else { return Left::Something };
         if history.compact(cut, dead) == Left::Nothing {
@@ -120,13 +76,13 @@ impl Slot {
 }
 
 impl History {
-    fn compact(&mut self, cut: Cut, dead: &mut Vec<(Revision, RowKind)>) -> Left {
-        let Some(newest) = self.changes.partition_point(|change| change.main <= cut.revision).checked_sub(1) else {
+    fn compact(&mut self, cut: i64, dead: &mut Vec<(Revision, RowKind)>) -> Left {
+        let Some(newest) = self.changes.partition_point(|change| change.main <= cut).checked_sub(1) else {
             return Left::Something;
         };
         let first = self.first_kept(newest, cut);
         dead.extend(self.changes[..first].iter().map(|change| (change.at(), change.kind.row_kind())));
-        if mutated!(cut, RewrittenDropped) && first < newest {
+        if mutated!(RewrittenDropped) && first < newest {
             let change = self.changes[newest];
             dead.push((change.at(), change.kind.row_kind()));
         }
@@ -138,12 +94,12 @@ impl History {
     }
 
     /// The place of the first change that stays. `newest` is that of the newest change at or before the cut.
-    fn first_kept(&self, newest: usize, cut: Cut) -> usize {
+    fn first_kept(&self, newest: usize, cut: i64) -> usize {
         let Change { main, kind, .. } = self.changes[newest];
-        if main < cut.revision || mutated!(cut, TombstoneDropped) {
+        if main < cut || mutated!(TombstoneDropped) {
             return if kind == Kind::Tombstone { newest + 1 } else { newest };
         }
-        let there = self.changes.partition_point(|change| change.main < cut.revision);
+        let there = self.changes.partition_point(|change| change.main < cut);
         let tombstone = self.changes[there..newest].iter().position(|change| change.kind == Kind::Tombstone);
         tombstone.map_or(newest, |place| there + place)
     }
@@ -180,6 +136,27 @@ impl Kind {
         match self {
             Self::Put => RowKind::Put,
             Self::Tombstone => RowKind::Tombstone,
+        }
+    }
+}
+
+#[cfg(mutants)]
+impl KeyIndex {
+    /// Drops tombstones that no earlier change of their key stands before, as an index has it that was made without them (etcd issue 19179).
+    pub fn forget_first_tombstones(&mut self) {
+        let mut gone = Vec::new();
+        self.keys.walk_mut(Bound::Unbounded, |key, slot| {
+            let Slot::Often(history) = slot else { return ControlFlow::Continue(()) };
+            if history.changes.first().is_some_and(|first| first.kind == Kind::Tombstone) {
+                match history.changes.len() {
+                    1 => gone.push(key.to_vec()),
+                    _ => history.drop_first(1),
+                }
+            }
+            ControlFlow::Continue(())
+        });
+        for key in gone {
+            self.keys.remove(&key);
         }
     }
 }

@@ -323,7 +323,5 @@ pub(in crate::boot) fn what_is_asked(choices: u8) -> Start {
         raft: Config::new(MemberId(0)),
         leases: LeaseSettings::new(Duration::from_millis(100), 10),
         gathered_rows_max: IndexLoader::ROWS_MAX,
-        #[cfg(mutants)]
-        mutant: None,
     }
 }

@@ -1,25 +1,23 @@
 //! Whether a database of etcd and the log beside it are a member that this version can be.
 //!
-//! Invariant: reads only. What etcd can be and detcd cannot yet – authentication that is on – is refused by name, whether
-//! the database says so or entries that it has not applied yet.
+//! Invariant: reads only. What etcd can be and detcd cannot is refused by name, whether the database has it or entries that
+//! it has not applied yet.
 
-use detcd_core::apply::{Step, auth_command};
-use detcd_core::auth::AuthStore;
 use detcd_core::command::{AuthCommand, Command};
 use detcd_core::ids::{Index, Term};
 use detcd_core::membership::Membership;
 use detcd_core::raft::{Entry, EntryKind, LogPosition};
 
-use super::source::Source;
+use super::source::{KEY_BYTES_MAX, Source};
 use crate::boot::execute::{BootError, Start, check_applied};
 use crate::boot::force_new_cluster;
 use crate::boot::inspect::MemberPaths;
 use crate::boot::options::Recovery;
 use crate::boot::refusal::StartRefusal;
 use crate::codec::entry::{Undecodable, decode, decode_conf_change};
-use crate::disk::{Disk, File, exists};
+use crate::disk::{Disk, exists};
 use crate::fault::Fault;
-use crate::store::buckets::{self, Bucket};
+use crate::store::buckets::Bucket;
 use crate::wal;
 
 /// The database that counts: etcd's own or, if that is behind the log's newest mark, the one that a leader sent for it and that etcd would have put in its place.
@@ -42,8 +40,10 @@ async fn newest_mark<D: Disk>(disk: &D, places: &MemberPaths) -> Result<LogPosit
 /// Checks a database against the log of its member.
 pub(super) async fn check<D: Disk>(disk: &D, start: &Start, source: &Source<D::File>) -> Result<(), BootError> {
     let Start { places, asked, .. } = start;
-    check_tables(source).await?;
     let applied = source.applied();
+    if applied.term == Term(0) && applied.index != Index::ZERO {
+        return Err(unbuilt("a database without a term, as etcd wrote it before 3.5,").into());
+    }
     let base = newest_mark(disk, places).await?;
     let recovered = wal::read(disk, &places.wal_dir, base).await?;
     check_applied(applied, base, &recovered.entries).map_err(|cause| source.unfit(cause))?;
@@ -55,9 +55,8 @@ pub(super) async fn check<D: Disk>(disk: &D, start: &Start, source: &Source<D::F
     membership.limit_learners(asked.learners_max);
     let before = membership.clone();
     let mut is_named = before.get(own).is_some();
-    let mut auth = source.auth().await?;
     for entry in recovered.entries.iter().filter(|entry| applied.index < entry.index) {
-        if let Some(what) = on_entry(entry, &mut membership, &mut auth) {
+        if let Some(what) = on_entry(entry, &mut membership) {
             return Err(unbuilt(&format!("{what} (entry {} of its log)", entry.index)).into());
         }
         is_named |= membership.get(own).is_some();
@@ -77,24 +76,13 @@ pub(super) async fn check<D: Disk>(disk: &D, start: &Start, source: &Source<D::F
     Ok(())
 }
 
-async fn check_tables<F: File>(source: &Source<F>) -> Result<(), BootError> {
-    if source.row(Bucket::Auth, buckets::AUTH_ENABLED).await?.is_some_and(|on| on.as_ref() == [1]) {
-        return Err(unbuilt("a store with authentication enabled").into());
-    }
-    let applied = source.applied();
-    if applied.term == Term(0) && applied.index != Index::ZERO {
-        return Err(unbuilt("a database without a term, as etcd wrote it before 3.5,").into());
-    }
-    Ok(())
-}
-
-/// What of an entry this version cannot carry out, if it cannot. Members and users follow.
-fn on_entry(entry: &Entry, membership: &mut Membership, auth: &mut AuthStore) -> Option<String> {
+/// What of an entry this version cannot carry out, if it cannot. Members follow.
+fn on_entry(entry: &Entry, membership: &mut Membership) -> Option<String> {
     match entry.kind {
         EntryKind::Normal if entry.payload.is_empty() => None,
         EntryKind::Normal => match decode(entry.payload.clone()) {
             Ok(request) => match request.command {
-                Command::Auth(command) => follow_auth(auth, command),
+                Command::Auth(command) => unkept(&command),
                 _ => None,
             },
             Err(Undecodable::OfV2Store { .. }) => None,
@@ -108,14 +96,47 @@ fn on_entry(entry: &Entry, membership: &mut Membership, auth: &mut AuthStore) ->
     }
 }
 
-/// Users and roles may change. As long as authentication is off, nobody's name counts.
-fn follow_auth(auth: &mut AuthStore, command: AuthCommand) -> Option<String> {
-    if let Step::Done(outcome) = auth_command(auth, command) {
-        outcome.writes.iter().for_each(|write| auth.on_write(write));
+/// What of a user or role apply would not keep as etcd does, if there is something.
+fn unkept(command: &AuthCommand) -> Option<String> {
+    let (name, password, hash) = match command {
+        AuthCommand::UserAdd(add) if add.no_password == Some(true) => (&add.name, "", ""),
+        AuthCommand::UserAdd(add) => (&add.name, add.password.as_str(), add.hashed_password.as_str()),
+        AuthCommand::UserChangePassword(change) => {
+            (&change.name, change.password.as_str(), change.hashed_password.as_str())
+        }
+        AuthCommand::RoleAdd { name } => (name, "", ""),
+        _ => return None,
+    };
+    if KEY_BYTES_MAX < name.len() {
+        return Some(format!("a name of {} bytes for a user or role", name.len()));
     }
-    auth.is_enabled().then(|| "a log that enables authentication".to_owned())
+    // etcd's members hash such a password when they apply it, each for itself.
+    let is_clear = hash.is_empty() && !password.is_empty();
+    is_clear.then(|| "a password in clear, as etcd logged it before 3.5".to_owned())
 }
 
 fn unbuilt(what: &str) -> StartRefusal {
     StartRefusal::NotBuilt { what: format!("importing {what}"), reason: "import_not_built" }
+}
+
+#[cfg(test)]
+mod tests {
+    use detcd_core::command::{UserAdd, UserChangePassword};
+
+    use super::*;
+
+    #[test]
+    fn a_password_in_clear_speaks_against_an_import_only_where_it_would_count() {
+        let add = |password: &str, hashed_password: &str, no_password| {
+            let (name, password, hashed_password) = ("u".to_owned(), password.to_owned(), hashed_password.to_owned());
+            unkept(&AuthCommand::UserAdd(UserAdd { name, password, no_password, hashed_password })).is_some()
+        };
+        assert!(add("p", "", Some(false)) && add("p", "", None));
+        assert!(!add("", "JDJh", Some(false)) && !add("", "", Some(false)) && !add("p", "", Some(true)));
+        let change = |password: &str, hashed_password: &str| {
+            let (name, password, hashed_password) = ("u".to_owned(), password.to_owned(), hashed_password.to_owned());
+            unkept(&AuthCommand::UserChangePassword(UserChangePassword { name, password, hashed_password })).is_some()
+        };
+        assert!(change("p", "") && !change("", "JDJh"));
+    }
 }

@@ -6,8 +6,6 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use detcd_core::apply::Write;
-use detcd_core::auth::AuthStore;
 use detcd_core::ids::{Index, MemberId, Term};
 use detcd_core::membership::{Member, Membership, Version};
 
@@ -15,17 +13,16 @@ use crate::bbolt::read::{self, Cursor, Reader};
 use crate::codec::member;
 use crate::disk::{Access, Disk, File};
 use crate::fault::Fault;
-use crate::store::auth;
 use crate::store::batch::Applied;
 use crate::store::buckets::{self, Bucket, RevisionKey};
 use crate::store::layout_of;
 
-/// Rows of the tables `meta`, `cluster`, `auth` and `members`; etcd has a handful.
+/// Rows of the tables `meta`, `cluster` and `members`; etcd has a handful.
 const SMALL_ROWS_MAX: usize = 1_000;
-/// Rows of `members_removed`, since etcd never forgets whom it removed, and of users and roles.
+/// Rows of `members_removed`, since etcd never forgets whom it removed.
 const MANY_ROWS_MAX: usize = 100_000;
 /// What our tables take as a key.
-const KEY_BYTES_MAX: usize = 511;
+pub(super) const KEY_BYTES_MAX: usize = 511;
 
 /// Rows of a table that is held in memory.
 type Small = BTreeMap<Bytes, Bytes>;
@@ -130,17 +127,6 @@ impl<F: File> Source<F> {
             .ok_or_else(|| self.unfit("members: an id is both a member and removed".to_owned()))
     }
 
-    /// Users, roles, and whether they count. Rows that are none are told of when they are copied.
-    pub(super) async fn auth(&self) -> Result<AuthStore, Fault> {
-        let mut store = AuthStore::default();
-        for bucket in [Bucket::Auth, Bucket::AuthUsers, Bucket::AuthRoles] {
-            let writes = self.small(bucket).await?.into_iter();
-            let writes = writes.filter_map(|(key, value)| auth::parse(bucket, &key, &value).ok());
-            writes.for_each(|write| store.on_write(&Write::Auth(write)));
-        }
-        Ok(store)
-    }
-
     /// A row of a small table.
     pub(super) async fn row(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Bytes>, Fault> {
         Ok(self.small(bucket).await?.remove(key))
@@ -162,7 +148,7 @@ impl<F: File> Source<F> {
         let mut rows = Small::new();
         let Some(tree) = self.trees.get(&bucket) else { return Ok(rows) };
         let rows_max = match bucket {
-            Bucket::MembersRemoved | Bucket::AuthUsers | Bucket::AuthRoles => MANY_ROWS_MAX,
+            Bucket::MembersRemoved => MANY_ROWS_MAX,
             _ => SMALL_ROWS_MAX,
         };
         let mut cursor = self.reader.rows(tree);
@@ -208,8 +194,14 @@ impl<F: File> Rows<'_, F> {
             Self::Held(rows) => Ok(rows.next().map(|(key, value)| (key.clone(), value.clone()))),
             Self::Stored(path, bucket, cursor) => {
                 let Some((key, value)) = cursor.next().await? else { return Ok(None) };
-                if let Some(cause) = wrong_key(*bucket, &key) {
+                if is_no_revision(*bucket, &key) {
+                    let cause = format!("a row of table key under \"{}\", which is no revision", shown(&key));
                     return Err(Fault::Corrupt { file: path.to_path_buf(), offset: cursor.offset(), cause });
+                }
+                if KEY_BYTES_MAX < key.len() {
+                    let (table, bytes) = (bucket.name(), key.len());
+                    let cause = format!("table {table} has a name of {bytes} bytes, too long for this version");
+                    return Err(Fault::Unfit { path: path.to_path_buf(), cause });
                 }
                 Ok(Some((key, value)))
             }
@@ -217,15 +209,8 @@ impl<F: File> Rows<'_, F> {
     }
 }
 
-/// What is wrong with a key of a table, if anything is.
-fn wrong_key(bucket: Bucket, key: &[u8]) -> Option<String> {
-    if bucket == Bucket::Key && RevisionKey::parse(key).is_none_or(|(revision, _)| revision.main <= 0) {
-        return Some(format!("a row of table key under \"{}\", which is no revision", shown(key)));
-    }
-    let is_long = KEY_BYTES_MAX < key.len();
-    is_long.then(|| {
-        format!("a row of table {} under a name of {} bytes, too long for this version", bucket.name(), key.len())
-    })
+fn is_no_revision(bucket: Bucket, key: &[u8]) -> bool {
+    bucket == Bucket::Key && RevisionKey::parse(key).is_none_or(|(revision, _)| revision.main <= 0)
 }
 
 fn shown(key: &[u8]) -> String {

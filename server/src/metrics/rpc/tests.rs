@@ -15,8 +15,7 @@ fn the_table_is_what_the_services_are() {
     assert!(METHODS.is_sorted_by(|one, other| one.0 < other.0), "it is searched by halves");
     let defined = include_str!("../../../../proto/tests/methods.tsv");
     let rows = defined.lines().skip(1).map(|row| row.split('\t').collect::<Vec<_>>());
-    // etcd begins to tell of these when they are first called.
-    let mut told: Vec<_> = rows.filter(|row| !row[0].starts_with("/v3")).collect();
+    let mut told: Vec<_> = rows.collect();
     told.sort_unstable();
     let told: Vec<_> = told.iter().map(|row| (row[0], row[3].replace('-', "_"))).collect();
     let table: Vec<_> = METHODS.iter().map(|(path, kind)| (*path, kind.label().to_owned())).collect();

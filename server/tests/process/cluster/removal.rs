@@ -8,7 +8,7 @@ use super::load::Load;
 /// Why a member campaigned in this term, by its own log.
 fn cause(log: &str, term: u64) -> Option<String> {
     let lines = log.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
-    let mut campaigns = lines.filter(|line| line["msg"] == "campaigning" && line["term"] == term);
+    let mut campaigns = lines.filter(|line| line["why"].is_string() && line["term"] == term);
     campaigns.next().map(|line| line["why"].as_str().unwrap().to_owned())
 }
 

@@ -49,14 +49,14 @@ impl Wire {
 impl Net {
     /// Takes a copy of a store to another member, piece by piece. `None`: it did not arrive, or is not taken.
     async fn ship(&self, (from, to): (usize, MemberId), message: &Message, copy: StoreCopy) -> Option<()> {
-        let (from, to, spooler) = {
+        let (from, to, receiver_handle) = {
             let inner = self.look();
             let (from, to) = (inner.end(from), inner.route(from, to)?);
             let socket = &inner.sockets[to.place];
             if socket.id != to.id || socket.has_removed(from.id) {
                 return None;
             }
-            (from, to, socket.spooler.clone()?)
+            (from, to, socket.receiver_handle.clone()?)
         };
         let bytes = Bytes::from(codec::wire(from.id, to.id, message).encode_to_vec());
         let size = copy.size_bytes();
@@ -64,7 +64,7 @@ impl Net {
         let way = (from.place, to.place);
         self.look().trace.line(|| format!("{way:?}: {message}, {size} bytes, {spoilt:?}"));
         let Message::Snapshot { snapshot, .. } = message else { return None };
-        let mut file = spooler.begin(snapshot.mark.index)?;
+        let mut file = receiver_handle.begin(snapshot.mark.index)?;
         let mut sent = 0;
         let end = if let Some(Spoilt::Short(at)) = spoilt { at } else { size };
         while sent < end {

@@ -3,12 +3,17 @@
 //	conformance [flags]                  seeds of random operations, etcdctl, the logs
 //	conformance -replay FILE [flags]     repeats a script that an earlier run wrote
 //	conformance monitor [flags]          metrics, health checks and variables
+//	conformance addresses [flags]        what each address serves, and to whom
 //	conformance starts [flags]           what comes of flags, variables and files
 //	conformance signals [flags]          what signals do
 //	conformance quota [flags]            requests that are wrong in more than one way
+//	conformance locks [flags]            locks, elections, and the client's package for both
+//	conformance packages [flags]         what the client's other packages tell
+//	conformance gateway [flags]          requests in JSON, over HTTP and WebSocket
 //	conformance move [flags]             data directories from etcd to detcd and back
 //	conformance peers [flags]            the peers' port, and clusters of both
 //	conformance mixed [flags]            operations through clusters of both
+//	conformance users [flags]            operations by users with different rights
 //	conformance make-corpus -out DIR     logs for detcd's own tests, judged by etcd's code
 //	conformance make-directories -out DIR  data directories for detcd's own tests
 //	conformance make-peer-corpus -out DIR  messages and streams of members for detcd's own tests
@@ -30,9 +35,13 @@ import (
 	"syscall"
 	"time"
 
+	"detcd.io/conformance/internal/addresses"
 	"detcd.io/conformance/internal/files"
+	"detcd.io/conformance/internal/gateway"
+	"detcd.io/conformance/internal/locks"
 	"detcd.io/conformance/internal/monitor"
 	"detcd.io/conformance/internal/move"
+	"detcd.io/conformance/internal/packages"
 	"detcd.io/conformance/internal/pair"
 	"detcd.io/conformance/internal/peers"
 	"detcd.io/conformance/internal/process"
@@ -40,6 +49,11 @@ import (
 	"detcd.io/conformance/internal/script"
 	"detcd.io/conformance/internal/signals"
 	"detcd.io/conformance/internal/starts"
+)
+
+const (
+	scripts      = "bin" // where differences are written
+	shrinkWithin = 2 * time.Minute
 )
 
 // The version of the oracle. go.mod pins it; a binary given by a flag must agree.
@@ -67,6 +81,8 @@ func start(args []string) int {
 		failed, err = clustersOnly(args[1:])
 	case len(args) > 0 && args[0] == "mixed":
 		failed, err = mixedOnly(args[1:])
+	case len(args) > 0 && args[0] == "users":
+		failed, err = usersOnly(args[1:])
 	case len(args) > 0 && args[0] == "make-peer-corpus":
 		err = makePeerCorpus(args[1:])
 	case len(args) > 0 && args[0] == "make-directories":
@@ -86,7 +102,8 @@ func start(args []string) int {
 
 // alone are comparisons that a word asks for.
 var alone = map[string]comparison{
-	"monitor": monitor.Run, "peers": peers.Run, "starts": starts.Run, "signals": signals.Run, "quota": run.Quota,
+	"addresses": addresses.Run, "monitor": monitor.Run, "peers": peers.Run, "starts": starts.Run, "signals": signals.Run, "quota": run.Quota, "locks": locks.Run,
+	"packages": packages.Run, "gateway": gateway.Run,
 }
 
 type options struct {
@@ -98,7 +115,9 @@ type options struct {
 	keep, ctl, move      bool
 	monitor, peers       bool
 	mixed, clusters      bool
-	starts, quota        bool
+	starts, quota, users bool
+	locks, packages      bool
+	gateway              bool
 	jobs                 int
 	replay, dir          string
 }
@@ -115,7 +134,7 @@ func parse(args []string) (options, error) {
 	flags.Uint64Var(&o.seed, "seed", 1, "first seed")
 	flags.IntVar(&o.seeds, "seeds", 1, "number of seeds")
 	flags.IntVar(&o.ops, "ops", 2000, "drawn operations per seed")
-	flags.DurationVar(&o.shrink, "shrink", 2*time.Minute, "longest search for a smaller sequence, per difference; 0 does not search")
+	flags.DurationVar(&o.shrink, "shrink", shrinkWithin, "longest search for a smaller sequence, per difference; 0 does not search")
 	flags.DurationVar(&o.timeout, "timeout", time.Hour, "longest time for everything")
 	flags.BoolVar(&o.keep, "keep", false, "keep the data directories of a seed that failed")
 	flags.BoolVar(&o.ctl, "ctl", true, "compare what etcdctl and HTTP probes print")
@@ -125,6 +144,10 @@ func parse(args []string) (options, error) {
 	flags.BoolVar(&o.clusters, "clusters", true, "compare what operators of clusters are answered")
 	flags.BoolVar(&o.starts, "starts", true, "compare what comes of flags, variables, files and signals")
 	flags.BoolVar(&o.quota, "quota", true, "compare errors of requests that are wrong in more than one way")
+	flags.BoolVar(&o.locks, "locks", true, "compare locks and elections")
+	flags.BoolVar(&o.packages, "packages", true, "compare what the client's helper packages tell")
+	flags.BoolVar(&o.gateway, "gateway", true, "compare answers in JSON")
+	flags.BoolVar(&o.users, "users", true, "give half as many operations in the names of users with different rights, too")
 	flags.IntVar(&o.jobs, "jobs", 4, "comparisons at a time")
 	flags.StringVar(&o.replay, "replay", "", "repeat this script instead of drawing operations")
 	flags.StringVar(&o.dir, "dir", "", "where to put data directories; empty is the system's temporary directory")
@@ -162,7 +185,7 @@ func conform(args []string) (failed int, err error) {
 	}
 	config := run.Config{
 		Binaries: pair.Binaries{Etcd: o.etcd, Detcd: o.detcd},
-		Root:     root, Scripts: "bin", Ops: o.ops, Shrink: o.shrink, Keep: o.keep, Out: out,
+		Root:     root, Scripts: scripts, Ops: o.ops, Shrink: o.shrink, Keep: o.keep, Out: out,
 	}
 	score, err := score(ctx, o, config)
 	if err != nil {
@@ -177,11 +200,11 @@ func conform(args []string) (failed int, err error) {
 
 func score(ctx context.Context, o options, config run.Config) (total run.Score, err error) {
 	if o.replay != "" {
-		ops, err := script.Read(o.replay)
+		script, err := script.Read(o.replay)
 		if err != nil {
 			return total, err
 		}
-		return run.Replay(ctx, config, ops), nil
+		return run.Replay(ctx, config, script), nil
 	}
 	if o.monitor { // counts what was slow, so it comes alone
 		total.Add(told(ctx, "monitor", monitor.Run, config.Binaries, config.Root))
@@ -239,6 +262,7 @@ func moveOnly(args []string) (failed int, err error) {
 	detcd := flags.String("detcd", "../../target/release/detcd", "the server to compare")
 	only := flags.String("only", "", "one kind of directory; empty is all")
 	keep := flags.Bool("keep", false, "keep the data directories")
+	older := olderFlag(flags)
 	if err := flags.Parse(args); err != nil {
 		return 0, err
 	}
@@ -255,16 +279,22 @@ func moveOnly(args []string) (failed int, err error) {
 		if err != nil {
 			return 0, err
 		}
-		config.Only, config.Keep = *only, *keep
+		config.Only, config.Keep, config.Older = *only, *keep, *older
 		passed, failed := move.Run(ctx, config)
 		out.sum(passed, failed)
 		return failed, nil
 	})
 }
 
+func olderFlag(flags *flag.FlagSet) *string {
+	return flags.String("older", "", "an etcd of an earlier version, by its whole path, that writes the directories")
+}
+
 func makeDirectories(args []string) error {
 	flags := flag.NewFlagSet("make-directories", flag.ContinueOnError)
 	out := flags.String("out", "", "directory to write the cases to")
+	only := flags.String("only", "", "one kind of directory; empty is all")
+	older := olderFlag(flags)
 	if err := flags.Parse(args); err != nil {
 		return err
 	}
@@ -280,6 +310,7 @@ func makeDirectories(args []string) error {
 		if err != nil {
 			return 0, err
 		}
+		config.Only, config.Older = *only, *older
 		return 0, move.Golden(ctx, config, *out)
 	})
 	return err

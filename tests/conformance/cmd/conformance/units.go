@@ -9,11 +9,16 @@ import (
 	"sync"
 	"time"
 
+	"detcd.io/conformance/internal/addresses"
 	"detcd.io/conformance/internal/clusters"
+	"detcd.io/conformance/internal/gateway"
+	"detcd.io/conformance/internal/locks"
 	"detcd.io/conformance/internal/mixed"
 	"detcd.io/conformance/internal/move"
+	"detcd.io/conformance/internal/packages"
 	"detcd.io/conformance/internal/pair"
 	"detcd.io/conformance/internal/peers"
+	"detcd.io/conformance/internal/refusals"
 	"detcd.io/conformance/internal/run"
 	"detcd.io/conformance/internal/signals"
 	"detcd.io/conformance/internal/starts"
@@ -34,6 +39,7 @@ func units(ctx context.Context, o options, config run.Config) (all []unit, err e
 		}
 	}
 	onBoth("starts", o.starts, starts.Run)
+	onBoth("addresses", o.starts, addresses.Run)
 	for _, story := range when(o.mixed, mixed.Stories()) {
 		add("mixed "+story, func(ctx context.Context) run.Score {
 			root := filepath.Join(config.Root, "mixed")
@@ -49,8 +55,14 @@ func units(ctx context.Context, o options, config run.Config) (all []unit, err e
 	for i := range o.seeds {
 		seed := o.seed + uint64(i)
 		add(fmt.Sprint("seed ", seed), func(ctx context.Context) run.Score { return run.Seed(ctx, config, seed) })
+		if o.users {
+			all = append(all, users(config, seed)...)
+		}
 	}
+	onBoth("refusals", o.users, refusals.Run)
 	onBoth("signals", o.starts, signals.Run)
+	onBoth("locks", o.locks, locks.Run)
+	onBoth("packages", o.packages, packages.Run)
 	if o.move {
 		moving, err := moveConfig(ctx, o, config.Root)
 		if err != nil {
@@ -72,6 +84,7 @@ func units(ctx context.Context, o options, config run.Config) (all []unit, err e
 		add("etcdctl", func(ctx context.Context) run.Score { return run.Smoke(ctx, config) })
 	}
 	onBoth("quota", o.quota, run.Quota)
+	onBoth("gateway", o.gateway, gateway.Run)
 	return all, nil
 }
 

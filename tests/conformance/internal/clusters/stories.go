@@ -25,6 +25,8 @@ var stories = []story{
 	{"learners", []string{"eee", "ddd", "edd"}, []string{"--max-learners=2"}, learners},
 	{"learner", []string{"e", "d"}, nil, learner},
 	{"leadership", []string{"eee", "ddd", "edd", "dee"}, nil, leadership},
+	{"corruption", []string{"eee", "ddd", "edd", "dee"}, []string{"--corrupt-check-time=1s"}, corruption},
+	{"corruption-in-compactions", []string{"eee", "ddd", "edd", "dee"}, []string{"--feature-gates=CompactHashCheck=true", "--compact-hash-check-time=1s"}, corruption},
 	{"downgrade-of-one", []string{"e", "d"}, nil, downgrade},
 	{"downgrade-of-three", []string{"eee", "ddd", "edd", "dee"}, nil, downgrade},
 }

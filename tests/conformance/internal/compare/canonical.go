@@ -1,6 +1,10 @@
 package compare
 
 import (
+	"encoding/base64"
+	"encoding/json"
+	"fmt"
+	"regexp"
 	"sort"
 	"strconv"
 	"strings"
@@ -19,12 +23,16 @@ import (
 var ownValue = map[protoreflect.FullName][]protoreflect.Name{
 	"etcdserverpb.ResponseHeader": {"raft_term"},
 	"etcdserverpb.StatusResponse": {"dbSize", "dbSizeInUse", "raftIndex", "raftAppliedIndex", "raftTerm"},
+	"etcdserverpb.HashResponse":   {"hash"}, // of the file, which is each one's own
 }
 
 // canonical returns a copy of the answer in which all that may differ is levelled.
 func canonical(op script.Op, outcome Outcome) Outcome {
 	out := outcome
 	out.Responses = nil
+	if len(outcome.Responses) > 0 && op.Kind == "Maintenance/Snapshot" {
+		return out // the copies are compared row by row (internal/snapshots)
+	}
 	for _, response := range outcome.Responses {
 		levelled := proto.Clone(response)
 		switch request := op.Request.(type) {
@@ -39,6 +47,7 @@ func canonical(op script.Op, outcome Outcome) Outcome {
 		}
 		levelLease(levelled)
 		levelAlarms(levelled)
+		levelToken(levelled)
 		levelOwn(levelled.ProtoReflect())
 		out.Responses = append(out.Responses, levelled)
 	}
@@ -70,6 +79,8 @@ func levelOwn(message protoreflect.Message) {
 		switch field.Kind() {
 		case protoreflect.Uint64Kind:
 			message.Set(field, protoreflect.ValueOfUint64(1))
+		case protoreflect.Uint32Kind:
+			message.Set(field, protoreflect.ValueOfUint32(1))
 		case protoreflect.Int64Kind:
 			message.Set(field, protoreflect.ValueOfInt64(1))
 		default:
@@ -186,4 +197,32 @@ func onlySortValue(request *pb.RangeRequest, kv *mvccpb.KeyValue) *mvccpb.KeyVal
 		out.Value = kv.Value
 	}
 	return out
+}
+
+// simpleToken is how a token looks that members remember.
+var simpleToken = regexp.MustCompile(`^[a-zA-Z]{16}\.[0-9]+$`)
+
+// levelToken leaves of a token what it says: of a random one its form, of a signed one all but its end and the signature.
+func levelToken(message proto.Message) {
+	response, ok := message.(*pb.AuthenticateResponse)
+	if !ok {
+		return
+	}
+	if simpleToken.MatchString(response.Token) {
+		response.Token = "16 letters and a number"
+		return
+	}
+	var said []string
+	for _, part := range strings.Split(response.Token, ".")[:min(2, strings.Count(response.Token, ".")+1)] {
+		text, err := base64.RawURLEncoding.DecodeString(part)
+		var claims map[string]any
+		if err != nil || json.Unmarshal(text, &claims) != nil {
+			return // left as it is, to differ
+		}
+		if _, ends := claims["exp"]; ends {
+			claims["exp"] = "some time"
+		}
+		said = append(said, fmt.Sprint(claims))
+	}
+	response.Token = strings.Join(said, " ")
 }

@@ -8,10 +8,12 @@ package compare
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
-	"fmt"
 	"io"
 	"math"
+	"net/http"
+	"strings"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -20,11 +22,13 @@ import (
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"detcd.io/conformance/internal/certificates"
 	"detcd.io/conformance/internal/script"
 )
 
@@ -52,60 +56,122 @@ func (o Outcome) Revision() int64 {
 	return revision
 }
 
+// Access is how the members of a cluster are reached.
+type Access struct {
+	// Authority signs the certificates of clients; nil without TLS.
+	Authority *certificates.Authority
+	// HasUsers says that authentication may be on.
+	HasUsers bool
+	// Tokens are those of all members.
+	Tokens *Tokens
+}
+
 // Session is a set of connections to one server.
 type Session struct {
+	Access
 	addr   string
+	http   *http.Client
 	conn   *grpc.ClientConn
 	client *clientv3.Client
+	others map[script.As]*Session // for those whose connections are their own
 
 	kv          pb.KVClient
 	cluster     pb.ClusterClient
 	maintenance pb.MaintenanceClient
 	health      healthpb.HealthClient
-	watches     map[int]*watching
+	watches     []*watching
 	lease       pb.LeaseClient
+	auth        pb.AuthClient
 }
 
 // Dial connects the stubs and the official client to a server.
-func Dial(addr string) (*Session, error) {
+func Dial(addr string, access Access) (*Session, error) {
+	if access.Tokens == nil {
+		access.Tokens = NewTokens()
+	}
+	return dial(addr, access, script.As{})
+}
+
+// dial connects with a certificate, and with a client that logs in, if there is a name to do it with.
+func dial(addr string, access Access, as script.As) (*Session, error) {
+	transport, scheme := insecure.NewCredentials(), "http://"
+	var secure *tls.Config
+	if access.Authority != nil {
+		var err error
+		if secure, err = access.Authority.Client(as.Certificate); err != nil {
+			return nil, err
+		}
+		transport, scheme = credentials.NewTLS(secure), "https://"
+	}
 	conn, err := grpc.NewClient("passthrough:///"+addr,
-		grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithTransportCredentials(transport),
 		grpc.WithNoProxy(),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32), grpc.MaxCallSendMsgSize(math.MaxInt32)))
 	if err != nil {
 		return nil, err
 	}
 	client, err := clientv3.New(clientv3.Config{
-		Endpoints:          []string{"http://" + addr},
+		Endpoints:          []string{scheme + addr},
 		DialTimeout:        callWithin,
 		MaxCallSendMsgSize: math.MaxInt32,
 		Logger:             zap.NewNop(),
+		TLS:                secure,
+		Username:           as.User,
+		Password:           as.Password,
 	})
 	if err != nil {
 		_ = conn.Close()
 		return nil, err
 	}
 	return &Session{
-		addr: addr, conn: conn, client: client,
+		Access: access,
+		addr:   scheme + addr, conn: conn, client: client,
+		http:        &http.Client{Timeout: callWithin, Transport: &http.Transport{TLSClientConfig: secure}},
+		others:      map[script.As]*Session{},
 		kv:          pb.NewKVClient(conn),
 		cluster:     pb.NewClusterClient(conn),
 		maintenance: pb.NewMaintenanceClient(conn),
 		health:      healthpb.NewHealthClient(conn),
 		lease:       pb.NewLeaseClient(conn),
+		auth:        pb.NewAuthClient(conn),
 	}, nil
 }
 
 // Close ends the connections.
 func (s *Session) Close() {
+	for _, other := range s.others {
+		other.Close()
+	}
 	s.closeWatches()
+	s.http.CloseIdleConnections()
 	_ = s.client.Close()
 	_ = s.conn.Close()
+}
+
+// of returns the connections of whoever has a certificate or a client of their own.
+func (s *Session) of(as script.As) (*Session, error) {
+	if as.Token = ""; as == (script.As{}) {
+		return s, nil
+	}
+	if other := s.others[as]; other != nil {
+		return other, nil
+	}
+	other, err := dial(strings.TrimPrefix(strings.TrimPrefix(s.addr, "http://"), "https://"), s.Access, as)
+	if err == nil {
+		s.others[as] = other
+	}
+	return other, err
 }
 
 // Call sends one operation and collects what comes back.
 func (s *Session) Call(ctx context.Context, op script.Op) Outcome {
 	ctx, cancel := context.WithTimeout(ctx, callWithin)
 	defer cancel()
+	s, err := s.of(op.As)
+	if err != nil {
+		return failure(nil, err)
+	}
+	ctx = s.Tokens.named(ctx, op.As.Token)
 	if op.Via == script.Client {
 		if op.Kind == script.RangeStream {
 			return s.streamByClient(ctx, op)
@@ -151,7 +217,7 @@ func (s *Session) callByStub(ctx context.Context, op script.Op) Outcome {
 	case *pb.WatchRequest:
 		return s.watch(ctx, op, request)
 	}
-	panic(fmt.Sprintf("an operation that is no call: %v", op))
+	return s.callMethod(ctx, op)
 }
 
 func (s *Session) streamByStub(ctx context.Context, request *pb.RangeRequest) Outcome {

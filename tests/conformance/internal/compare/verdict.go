@@ -16,9 +16,10 @@ import (
 // Verdict says whether the two answers agree. Why is empty if they do.
 type Verdict struct {
 	Why      string
-	Expected string // name of the on-purpose difference that explains Why, or empty
-	Revision int64  // newest revision that the real etcd named
-	Failed   bool   // the real etcd answered with an error
+	Expected string  // name of the on-purpose difference that explains Why, or empty
+	Revision int64   // newest revision that the real etcd named
+	Failed   bool    // the real etcd answered with an error
+	Answer   Outcome // what the real etcd answered
 }
 
 // Differs says whether there is an unexplained difference.
@@ -41,7 +42,7 @@ func run(ctx context.Context, etcd, detcd *Session, op script.Op, level func(Out
 	both.Go(func() { ours = detcd.Call(ctx, op) })
 	both.Wait()
 
-	verdict := Verdict{Revision: theirs.Revision(), Failed: theirs.Failed()}
+	verdict := Verdict{Revision: theirs.Revision(), Failed: theirs.Failed(), Answer: theirs}
 	verdict.Why = difference(level(canonical(op, theirs)), level(canonical(op, ours)))
 	if verdict.Why == "" {
 		verdict.Why = cutDifference(ctx, etcd, op, ours)
@@ -143,7 +144,7 @@ func cutDifference(ctx context.Context, etcd *Session, op script.Op, ours Outcom
 		return ""
 	}
 	whole.Limit = 0
-	answer := etcd.Call(ctx, script.Op{Kind: script.Range, Via: script.Stub, Request: whole})
+	answer := etcd.Call(ctx, script.Op{Kind: script.Range, Via: op.Via, As: op.As, Request: whole})
 	if answer.Failed() {
 		return fmt.Sprintf("the same range without its limit fails: %s", ending(answer))
 	}

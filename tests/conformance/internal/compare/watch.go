@@ -26,6 +26,9 @@ import (
 // a compaction, keeps both servers silent, and that is compared too. etcd answers requests on
 // a way of their own, which events and progress may overtake: so each request is followed by
 // the creation of one more watcher, and its answer is waited for.
+//
+// Who may not read the barrier's key is refused these watchers. That is an answer, too, and
+// creations are answered in order; how far such a stream is, only progress tells.
 const (
 	barrierKey = "\xff\xffbarrier"
 	barrierID  = int64(1) << 40
@@ -35,10 +38,15 @@ const (
 	// Questions for progress that a server without laggards leaves unanswered, before it is silent.
 	silencesEnough = 4
 	askAgain       = 15 * time.Millisecond
+
+	// Streams of one session; the oldest one makes room.
+	streamsMax = 24
 )
 
 // watching is one stream and what came on it.
 type watching struct {
+	number int
+	as     script.As
 	stream pb.Watch_WatchClient
 	cancel context.CancelFunc
 	news   chan struct{}
@@ -46,38 +54,54 @@ type watching struct {
 	mu       sync.Mutex
 	arrived  []*pb.WatchResponse // since the last barrier, barriers and progress apart
 	asked    int64               // newest watcher of a barrier that was asked for
-	answered int64               // newest watcher of a barrier that was created
+	answered int64               // newest watcher of a barrier that was created, or refused
+	creates  int                 // creations that were asked for
+	created  int                 // and those that were answered
+	fences   map[int]int64       // which of them are watchers of a barrier
+	living   int                 // watchers that are there
+	isBlind  bool                // the barrier's watcher was refused
 	barrier  int64               // newest revision that the barrier's watcher was told
 	progress int64               // newest progress of all watchers
 	err      error
 }
 
-func (s *Session) watching(number int) (*watching, error) {
-	if w := s.watches[number]; w != nil {
-		return w, nil
+func (s *Session) watching(number int, as script.As) (*watching, error) {
+	for _, w := range s.watches {
+		if w.number == number && w.as == as {
+			return w, nil
+		}
 	}
-	ctx, cancel := context.WithCancel(context.Background())
+	ctx, cancel := context.WithCancel(s.Tokens.named(context.Background(), as.Token))
 	stream, err := pb.NewWatchClient(s.conn).Watch(ctx)
 	if err != nil {
 		cancel()
 		return nil, err
 	}
-	w := &watching{stream: stream, cancel: cancel, news: make(chan struct{}, 1)}
-	if s.watches == nil {
-		s.watches = map[int]*watching{}
+	w := &watching{number: number, as: as, stream: stream, cancel: cancel, news: make(chan struct{}, 1), fences: map[int]int64{}}
+	if len(s.watches) == streamsMax {
+		s.watches[0].cancel()
+		s.watches = s.watches[1:]
 	}
-	s.watches[number] = w
+	s.watches = append(s.watches, w)
 	go w.receive()
 	return w, w.answer(barrierID)
 }
 
-func (w *watching) send(request *pb.WatchRequest) error { return w.stream.Send(request) }
+func (w *watching) send(request *pb.WatchRequest) error {
+	if request.GetCreateRequest() != nil {
+		w.mu.Lock()
+		w.creates++
+		w.mu.Unlock()
+	}
+	return w.stream.Send(request)
+}
 
 // answer creates a watcher of the barrier and waits until that is answered.
 func (w *watching) answer(id int64) error {
 	create := &pb.WatchCreateRequest{Key: []byte(barrierKey), WatchId: id}
 	w.mu.Lock()
 	w.asked = id
+	w.fences[w.creates+1] = id
 	w.mu.Unlock()
 	if err := w.send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}); err != nil {
 		return err
@@ -113,10 +137,8 @@ func (w *watching) receive() {
 		switch {
 		case err != nil:
 			w.err = err
+		case w.isFence(response):
 		case response.WatchId >= barrierID && response.WatchId <= w.asked:
-			if response.Created {
-				w.answered = response.WatchId
-			}
 			for _, event := range response.Events {
 				w.barrier = event.Kv.ModRevision
 			}
@@ -134,6 +156,27 @@ func (w *watching) receive() {
 			return
 		}
 	}
+}
+
+// isFence counts watchers, and takes the answer to the creation of a barrier's one.
+func (w *watching) isFence(response *pb.WatchResponse) bool {
+	switch {
+	case !response.Created && response.Canceled:
+		w.living--
+		return false
+	case !response.Created:
+		return false
+	case !response.Canceled:
+		w.living++
+	}
+	w.created++
+	id, is := w.fences[w.created]
+	if is {
+		delete(w.fences, w.created)
+		w.answered = id
+		w.isBlind = w.isBlind || id == barrierID && response.Canceled
+	}
+	return is
 }
 
 // until waits for something that arrives.
@@ -156,12 +199,16 @@ func (w *watching) until(within time.Duration, arrived func() bool) (bool, error
 
 // pass goes through a barrier: what arrived before it, and how far the stream's watchers are (0 if that is not told).
 func (s *Session) pass(ctx context.Context, w *watching) ([]*pb.WatchResponse, *pb.PutResponse, bool, error) {
-	put, err := s.kv.Put(ctx, &pb.PutRequest{Key: []byte(barrierKey)})
+	var put *pb.PutResponse
+	err := s.byKeeper(ctx, func(ctx context.Context) (err error) {
+		put, err = s.kv.Put(ctx, &pb.PutRequest{Key: []byte(barrierKey)})
+		return err
+	})
 	if err != nil {
 		return nil, nil, false, err
 	}
 	at := put.Header.Revision
-	there, err := w.until(arrivesWithin, func() bool { return w.barrier >= at })
+	there, err := w.until(arrivesWithin, func() bool { return w.barrier >= at || w.isBlind })
 	if err == nil && !there {
 		err = fmt.Errorf("the watcher of the barrier does not learn of revision %d", at)
 	}
@@ -169,7 +216,7 @@ func (s *Session) pass(ctx context.Context, w *watching) ([]*pb.WatchResponse, *
 	silences := 0
 	for begin := time.Now(); err == nil && !there; {
 		gone := time.Since(begin)
-		if gone > arrivesWithin || silences == silencesEnough {
+		if gone > arrivesWithin || silences == silencesEnough || !w.hasWatchers() {
 			break
 		}
 		if gone > silentAfter && !s.hasLaggards(ctx) {
@@ -192,13 +239,19 @@ func (s *Session) pass(ctx context.Context, w *watching) ([]*pb.WatchResponse, *
 	return arrived, put, there, err
 }
 
+func (w *watching) hasWatchers() bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.living > 0
+}
+
 // hasLaggards asks the server's metrics whether some watcher is still behind. No answer counts as yes.
 func (s *Session) hasLaggards(ctx context.Context) bool {
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+s.addr+"/metrics", nil)
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, s.addr+"/metrics", nil)
 	if err != nil {
 		return true
 	}
-	response, err := http.DefaultClient.Do(request)
+	response, err := s.http.Do(request)
 	if err != nil {
 		return true
 	}
@@ -209,7 +262,7 @@ func (s *Session) hasLaggards(ctx context.Context) bool {
 
 // watch sends one request between two barriers.
 func (s *Session) watch(ctx context.Context, op script.Op, request *pb.WatchRequest) Outcome {
-	w, err := s.watching(op.Stream)
+	w, err := s.watching(op.Stream, op.As)
 	if err != nil {
 		return failure(nil, err)
 	}

@@ -66,6 +66,9 @@ var steps = []step{
 	{args: []string{"endpoint", "hashkv"}},
 	{args: []string{"endpoint", "hashkv", "--rev", "3", "-w", "json"}},
 	{args: []string{"endpoint", "hashkv", "--rev", "999"}},
+	// Last: its keys are named after leases that each server draws, so the hashes differ from here on.
+	{args: []string{"lock", "job", "--ttl", "60", "--", "sh", "-c", "echo $ETCD_LOCK_REV; exit 3"}},
+	{args: []string{"lock", "job", "--", "echo", "has it"}},
 }
 
 // paths are what probes ask for over plain HTTP on the client port.

@@ -32,11 +32,16 @@ type Member struct {
 	*process.Member
 	Kind   Kind
 	Client *clientv3.Client
+	login  *Login
 }
+
+// Login is who asks members for what the cluster is led and compared by; nobody, if it is empty.
+type Login struct{ User, Password string }
 
 // Cluster is the members that are in it now.
 type Cluster struct {
 	Members []*Member
+	Login   Login
 
 	binaries pair.Binaries
 	dir      string
@@ -78,7 +83,7 @@ func (c *Cluster) member(kind Kind) (*Member, error) {
 	name, binary := c.program(kind)
 	id := fmt.Sprintf("m%d", c.made)
 	c.made++
-	member := &Member{Member: process.New(name+" "+id, binary, filepath.Join(c.dir, id)), Kind: kind}
+	member := &Member{Member: process.New(name+" "+id, binary, filepath.Join(c.dir, id)), Kind: kind, login: &c.Login}
 	member.Place = &process.Place{Name: id, Peer: ports[0]}
 	c.Members = append(c.Members, member)
 	return member, nil
@@ -104,14 +109,22 @@ func (m *Member) Restart() error {
 	if err := m.Start(); err != nil {
 		return err
 	}
+	return m.Connect()
+}
+
+// Connect gives the member a new client.
+func (m *Member) Connect() error {
 	if m.Client != nil {
 		_ = m.Client.Close()
 	}
-	var err error
-	m.Client, err = clientv3.New(clientv3.Config{
-		Endpoints: []string{"http://" + m.Addr()}, DialTimeout: 5 * time.Second, Logger: zap.NewNop(),
+	// Who logs in does so at once, for which somebody must lead.
+	return Until(context.Background(), "connect to "+m.Name, func(context.Context) (err error) {
+		m.Client, err = clientv3.New(clientv3.Config{
+			Endpoints: []string{"http://" + m.Addr()}, DialTimeout: 5 * time.Second, Logger: zap.NewNop(),
+			Username: m.login.User, Password: m.login.Password,
+		})
+		return err
 	})
-	return err
 }
 
 // Status is what the member says of itself.

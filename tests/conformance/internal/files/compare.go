@@ -2,11 +2,13 @@ package files
 
 import (
 	"bytes"
+	"encoding/base64"
 	"fmt"
 	"sort"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/raft/v3/raftpb"
+	"golang.org/x/crypto/bcrypt"
 	"google.golang.org/protobuf/encoding/prototext"
 	"google.golang.org/protobuf/proto"
 )
@@ -161,7 +163,16 @@ func normalise(entry *raftpb.Entry) (item, error) {
 	out := item{term: entry.GetTerm(), index: entry.GetIndex(), kind: entry.GetType()}
 	switch {
 	case entry.GetType() == raftpb.EntryType_EntryConfChange:
-		out.body = string(entry.GetData())
+		var change raftpb.ConfChange
+		if err := proto.Unmarshal(entry.GetData(), &change); err != nil {
+			return out, fmt.Errorf("entry %d: %w", entry.GetIndex(), err)
+		}
+		change.Id = proto.Uint64(min(change.GetId(), 1))
+		body, err := proto.MarshalOptions{Deterministic: true}.Marshal(&change)
+		if err != nil {
+			return out, err
+		}
+		out.body = string(body)
 	case entry.GetType() != raftpb.EntryType_EntryNormal:
 		return out, fmt.Errorf("entry %d has type %v", entry.GetIndex(), entry.GetType())
 	case len(entry.GetData()) > 0:
@@ -173,6 +184,7 @@ func normalise(entry *raftpb.Entry) (item, error) {
 			return out, fmt.Errorf("entry %d has no request id", entry.GetIndex())
 		}
 		request.Header.ID = 1
+		levelSecrets(&request)
 		body, err := proto.MarshalOptions{Deterministic: true}.Marshal(&request)
 		if err != nil {
 			return out, err
@@ -182,6 +194,32 @@ func normalise(entry *raftpb.Entry) (item, error) {
 		out.own = request.ClusterVersionSet != nil || request.ClusterMemberAttrSet != nil || request.DowngradeInfoSet != nil
 	}
 	return out, nil
+}
+
+// levelSecrets takes out what is drawn at random: tokens, and the salt of passwords.
+func levelSecrets(request *pb.InternalRaftRequest) {
+	if request.Authenticate != nil {
+		request.Authenticate.SimpleToken = fmt.Sprintf("%d letters", len(request.Authenticate.SimpleToken))
+	}
+	if request.AuthUserAdd != nil {
+		request.AuthUserAdd.HashedPassword = levelHash(request.AuthUserAdd.HashedPassword)
+	}
+	if request.AuthUserChangePassword != nil {
+		request.AuthUserChangePassword.HashedPassword = levelHash(request.AuthUserChangePassword.HashedPassword)
+	}
+}
+
+// levelHash leaves of a hash what it costs, and what is none as it is.
+func levelHash(base64Hash string) string {
+	hash, err := base64.StdEncoding.DecodeString(base64Hash)
+	if err != nil {
+		return base64Hash
+	}
+	cost, err := bcrypt.Cost(hash)
+	if err != nil {
+		return base64Hash
+	}
+	return fmt.Sprintf("a hash of cost %d", cost)
 }
 
 // Describe shows a log, one line for each entry.

@@ -35,6 +35,7 @@ type Generator struct {
 	clientPercent int
 	revision      int64       // newest revision that the servers named
 	queued        []script.Op // drawn together with an earlier operation
+	people        *people     // nil without users
 }
 
 // leaseIDs are the leases that puts name.
@@ -76,7 +77,9 @@ func New(seed uint64) *Generator {
 }
 
 // Next draws an operation for servers that are at the revision.
-func (g *Generator) Next(revision int64) script.Op {
+func (g *Generator) Next(revision int64) script.Op { return g.signed(g.next(revision)) }
+
+func (g *Generator) next(revision int64) script.Op {
 	g.revision = max(1, revision)
 	if len(g.queued) > 0 {
 		op := g.queued[0]

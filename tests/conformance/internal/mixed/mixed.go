@@ -14,8 +14,6 @@ import (
 	"strings"
 	"time"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
 	"detcd.io/conformance/internal/compare"
 	"detcd.io/conformance/internal/ensemble"
 	"detcd.io/conformance/internal/generate"
@@ -43,6 +41,9 @@ func Run(ctx context.Context, config Config) (passed int, differences []string) 
 		}
 		began := time.Now()
 		p, err := begin(config, story)
+		if err == nil && story.hasUsers {
+			err = p.users(ctx)
+		}
 		if err == nil {
 			err = story.play(ctx, p)
 			passed += p.passed
@@ -80,6 +81,7 @@ type play struct {
 
 	single    *process.Member
 	reference *compare.Session
+	access    compare.Access // to the cluster
 	sessions  map[*ensemble.Member]*compare.Session
 	generator *generate.Generator
 	rng       *rand.Rand
@@ -98,14 +100,19 @@ func begin(config Config, story story) (*play, error) {
 		sessions:  map[*ensemble.Member]*compare.Session{},
 		generator: generate.New(config.Seed),
 		rng:       rand.New(rand.NewPCG(config.Seed, 0x6d69786564)),
+		access:    compare.Access{HasUsers: story.hasUsers, Tokens: compare.NewTokens()},
 		revision:  1,
 	}
+	if story.hasUsers {
+		p.generator = generate.WithUsers(config.Seed, script.Users)
+		p.single.Flags = pair.UserFlags()
+	}
 	var err error
-	if p.Cluster, err = ensemble.Found(config.Binaries, story.founders, dir); err != nil {
+	if p.Cluster, err = ensemble.Found(config.Binaries, story.founders, dir, p.single.Flags...); err != nil {
 		return p, err
 	}
 	if err = p.single.Start(); err == nil {
-		p.reference, err = compare.Dial(p.single.Addr())
+		p.reference, err = compare.Dial(p.single.Addr(), compare.Access{HasUsers: story.hasUsers})
 	}
 	if err != nil {
 		p.end()
@@ -129,7 +136,7 @@ func (p *play) session(member *ensemble.Member) (*compare.Session, error) {
 	if session := p.sessions[member]; session != nil {
 		return session, nil
 	}
-	session, err := compare.Dial(member.Addr())
+	session, err := compare.Dial(member.Addr(), p.access)
 	p.sessions[member] = session
 	return session, err
 }
@@ -147,7 +154,8 @@ func isShared(op script.Op) bool {
 	case script.MemberList, script.Status, script.Watch, script.Kill, script.Stop:
 		return false
 	}
-	return true
+	method := op.Kind.Method()
+	return method == nil || method.Parent().Name() == "Auth"
 }
 
 // operate gives the next operations to both, each through a member that is drawn.
@@ -184,9 +192,8 @@ func (p *play) do(ctx context.Context, op script.Op, by *ensemble.Member) error 
 	}
 	p.done = append(p.done, fmt.Sprintf("  by %s: %v\n", by.Name, op))
 	// What a member answers from its own state is to be the newest.
-	caughtUp := script.Op{Kind: script.Range, Via: script.Stub, Request: &pb.RangeRequest{Key: []byte("caught up"), CountOnly: true}}
-	if answer := session.Call(ctx, caughtUp); answer.Failed() {
-		return fmt.Errorf("%s does not read: %v %s", by.Name, answer.Code, answer.Text)
+	if err := session.CatchUp(ctx); err != nil {
+		return fmt.Errorf("%s does not read: %w", by.Name, err)
 	}
 	verdict := compare.RunElsewhere(ctx, p.reference, session, op)
 	// A hash depends on how far a compaction has come.
@@ -205,6 +212,36 @@ func (p *play) do(ctx context.Context, op script.Op, by *ensemble.Member) error 
 	return nil
 }
 
+// users switches authentication on, from where on the cluster is led in the keeper's name.
+func (p *play) users(ctx context.Context) error {
+	if err := p.operate(ctx, p.generator.Drawn()); err != nil {
+		return err
+	}
+	p.Login = ensemble.Login{User: script.Keeper, Password: script.KeeperPassword}
+	for _, member := range p.Members {
+		if err := member.Connect(); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// agree compares members after one of them has come, or come back: it knows no earlier tokens, so that everybody logs in again.
+func (p *play) agree(ctx context.Context) error {
+	p.passed++
+	if err := p.Agree(ctx); err != nil || !p.access.HasUsers {
+		return err
+	}
+	p.access.Tokens.Forget()
+	p.reference.Tokens.Forget()
+	for _, op := range p.generator.Logins() {
+		if err := p.do(ctx, op, p.anyone()); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // sweep compares all that is stored, through everyone, and everyone with everyone.
 func (p *play) sweep(ctx context.Context) error {
 	if err := p.Settle(ctx); err != nil {
@@ -217,7 +254,7 @@ func (p *play) sweep(ctx context.Context) error {
 		if !member.Running() {
 			continue
 		}
-		for _, op := range generate.Sweep(p.revision) {
+		for _, op := range p.generator.Sweep(p.revision) {
 			if !isShared(op) {
 				continue
 			}

@@ -17,15 +17,19 @@ import (
 type story struct {
 	name     string
 	founders string
+	hasUsers bool // who all have their own rights
 	play     func(context.Context, *play) error
 }
 
 var stories = []story{
-	{"founded-by-two-etcd-and-one-detcd", "eed", founded},
-	{"founded-by-one-etcd-and-two-detcd", "edd", founded},
-	{"detcd-joins-etcd", "e", func(ctx context.Context, p *play) error { return takeOver(ctx, p, ensemble.Detcd, etcdKeeps) }},
-	{"etcd-joins-detcd", "d", func(ctx context.Context, p *play) error { return takeOver(ctx, p, ensemble.Etcd, detcdKeeps) }},
-	{"exchanged-in-place", "eee", exchanged},
+	{"founded-by-two-etcd-and-one-detcd", "eed", false, founded},
+	{"founded-by-one-etcd-and-two-detcd", "edd", false, founded},
+	{"detcd-joins-etcd", "e", false, func(ctx context.Context, p *play) error { return takeOver(ctx, p, ensemble.Detcd, etcdKeeps) }},
+	{"etcd-joins-detcd", "d", false, func(ctx context.Context, p *play) error { return takeOver(ctx, p, ensemble.Etcd, detcdKeeps) }},
+	{"exchanged-in-place", "eee", false, exchanged},
+	{"users-of-detcd", "ddd", true, founded},
+	{"users-of-both", "eed", true, founded},
+	{"users-when-detcd-joins-etcd", "e", true, func(ctx context.Context, p *play) error { return takeOver(ctx, p, ensemble.Detcd, etcdKeeps) }},
 }
 
 // Entries that a leader may keep for members that are behind; with more, a new one needs a snapshot.
@@ -124,8 +128,7 @@ func (p *play) exchangeAfter(
 	if err := p.Settle(ctx); err != nil {
 		return err
 	}
-	p.passed++
-	return p.Agree(ctx)
+	return p.agree(ctx)
 }
 
 // takeOver lets members of another kind join, first by a snapshot and then as a learner, and removes the one that was there first.
@@ -205,8 +208,7 @@ func (p *play) without(ctx context.Context, lost *ensemble.Member, ops int) erro
 	if err := p.Settle(ctx); err != nil {
 		return err
 	}
-	p.passed++
-	return p.Agree(ctx)
+	return p.agree(ctx)
 }
 
 func (p *play) join(ctx context.Context, by *ensemble.Member, kind ensemble.Kind, isLearner bool) (*ensemble.Member, error) {
@@ -218,8 +220,7 @@ func (p *play) join(ctx context.Context, by *ensemble.Member, kind ensemble.Kind
 	if err := p.Settle(ctx); err != nil {
 		return nil, err
 	}
-	p.passed++
-	return joined, p.Agree(ctx)
+	return joined, p.agree(ctx)
 }
 
 // fill makes log entries that change nothing: transactions whose comparison fails.

@@ -12,9 +12,7 @@ var Missing = []string{
 	"etcd_debugging_disk_backend_commit_*",
 	"etcd_debugging_server_watch_send_loop_*",
 	"etcd_debugging_snap_save_marshalling_duration_seconds",
-	"etcd_debugging_auth_revision",
 	"etcd_mvcc_db_open_read_transactions",
-	"etcd_server_feature_enabled",
 	"etcd_snap_fsync_duration_seconds",
 }
 
@@ -26,6 +24,9 @@ var Own = []string{
 	"etcd_disk_unsafe_no_fsync",
 	"etcd_listener_failure_total",
 	"etcd_network_connections_delayed_total",
+	"etcd_server_auth_logins_total",
+	"etcd_server_auth_refusals_total",
+	"etcd_server_corrupt_revision",
 	"etcd_unsupported_arch_runs_total",
 	"process_threads",
 }

@@ -9,6 +9,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/server/v3/etcdserver/api/v3election/v3electionpb"
+	"go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb"
 	"go.uber.org/zap"
 
 	"detcd.io/conformance/internal/process"
@@ -53,7 +55,7 @@ func (h *history) play(ctx context.Context) error {
 	<-other
 	ctx, done := context.WithTimeout(ctx, playWithin)
 	defer done()
-	for _, part := range []func(context.Context) error{h.write, h.lease, h.upkeep} {
+	for _, part := range []func(context.Context) error{h.write, h.lease, h.locks, h.upkeep} {
 		if err := part(ctx); err != nil {
 			return err
 		}
@@ -120,6 +122,17 @@ func (h *history) lease(ctx context.Context) error {
 		return errors.New("a lease was revoked twice")
 	}
 	return errors.Join(putErr, againErr, renewErr, revokeErr, leftErr, listErr)
+}
+
+// locks asks both services for something that makes no session: the client that etcd uses inside renews those, or not, as time has it.
+func (h *history) locks(ctx context.Context) error {
+	connection := h.client.ActiveConnection()
+	_, unlockErr := v3lockpb.NewLockClient(connection).Unlock(ctx, &v3lockpb.UnlockRequest{Key: []byte("nothing")})
+	_, leaderErr := v3electionpb.NewElectionClient(connection).Leader(ctx, &v3electionpb.LeaderRequest{Name: []byte("nothing")})
+	if leaderErr == nil {
+		return errors.New("nobody has campaigned, and somebody leads")
+	}
+	return unlockErr
 }
 
 // renew closes its stream and waits for its end. The client's KeepAliveOnce resets it, which a server counts as

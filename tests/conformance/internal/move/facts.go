@@ -26,12 +26,13 @@ type facts struct {
 	Leases    []string
 	Alarms    []string
 	Members   []string
+	Access    *access
 }
 
-func dial(member *process.Member) (*clientv3.Client, error) {
-	return clientv3.New(clientv3.Config{
-		Endpoints: []string{"http://" + member.Addr()}, DialTimeout: callWithin, Logger: zap.NewNop(),
-	})
+func dial(member *process.Member) (*clientv3.Client, error) { return clientv3.New(configOf(member)) }
+
+func configOf(member *process.Member) clientv3.Config {
+	return clientv3.Config{Endpoints: []string{"http://" + member.Addr()}, DialTimeout: callWithin, Logger: zap.NewNop()}
 }
 
 // dialNoSpace is for a member whose alarm refuses puts: they are left out.
@@ -57,7 +58,7 @@ type noTxn struct{ clientv3.Txn }
 func (txn noTxn) Then(...clientv3.Op) clientv3.Txn { return txn }
 
 // look asks a running member for everything.
-func look(ctx context.Context, client *clientv3.Client) (*facts, error) {
+func look(ctx context.Context, client *clientv3.Client, member *process.Member) (*facts, error) {
 	ctx, cancel := context.WithTimeout(ctx, 3*callWithin)
 	defer cancel()
 	found := &facts{Keys: map[int64][]string{}, Hashes: map[int64]uint32{}}
@@ -89,6 +90,9 @@ func look(ctx context.Context, client *clientv3.Client) (*facts, error) {
 					kv.Key, kv.Value, kv.CreateRevision, kv.ModRevision, kv.Version, kv.Lease))
 			}
 		}
+	}
+	if found.Access, err = lookAtAccess(ctx, client, member); err != nil {
+		return nil, err
 	}
 	return found, found.lookBeside(ctx, client)
 }
@@ -159,7 +163,7 @@ func (f *facts) lines() []string {
 
 // count is how many facts there are.
 func (f *facts) count() int {
-	count := 2 + len(f.Hashes) + len(f.Leases) + len(f.Alarms) + len(f.Members)
+	count := 2 + len(f.Hashes) + len(f.Leases) + len(f.Alarms) + len(f.Members) + f.Access.count()
 	for _, keys := range f.Keys {
 		count += len(keys)
 	}

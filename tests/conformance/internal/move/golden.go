@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strings"
 )
@@ -23,12 +24,18 @@ type expectation struct {
 	Keys      int64             `json:"keys"`
 	Leases    int               `json:"leases"`
 	Alarms    int               `json:"alarms"`
+	Access    *access           `json:"access,omitempty"`
 }
 
-// Golden writes the directories that detcd's own tests start on: cut to what is used, each with what etcd answers on it.
+// Golden writes the directories that detcd's own tests start on: cut to what is used, each with what etcd answers on it. Those of an older etcd have
+// its version in their names.
 func Golden(ctx context.Context, config Config, out string) error {
+	version, err := config.older(ctx)
+	if err != nil {
+		return err
+	}
 	for _, kind := range histories {
-		if !kind.golden {
+		if !kind.golden || config.Only != "" && config.Only != kind.name {
 			continue
 		}
 		dir := filepath.Join(config.Root, "golden-"+kind.name)
@@ -42,7 +49,7 @@ func Golden(ctx context.Context, config Config, out string) error {
 				return fmt.Errorf("%s: %w", kind.name, err)
 			}
 		}
-		to := filepath.Join(out, kind.name)
+		to := filepath.Join(out, kind.name+version)
 		if err := errors.Join(os.RemoveAll(to), keep(source, to)); err != nil {
 			return err
 		}
@@ -56,6 +63,22 @@ func Golden(ctx context.Context, config Config, out string) error {
 		fmt.Fprintf(config.Out, "%s: %s\n", kind.name, kind.why)
 	}
 	return nil
+}
+
+// older is "-of-3.5" for an etcd of that version, and nothing for the usual one.
+func (c *Config) older(ctx context.Context) (string, error) {
+	if c.Older == "" {
+		return "", nil
+	}
+	told, err := exec.CommandContext(ctx, c.Older, "--version").Output()
+	if err != nil {
+		return "", fmt.Errorf("%s --version: %w", c.Older, err)
+	}
+	var major, minor int
+	if _, err := fmt.Sscanf(string(told), "etcd Version: %d.%d", &major, &minor); err != nil {
+		return "", fmt.Errorf("%s --version says %q", c.Older, told)
+	}
+	return fmt.Sprintf("-of-%d.%d", major, minor), nil
 }
 
 func (c *Config) answers(ctx context.Context, kind history, source, dir string, expected *expectation) error {
@@ -74,6 +97,10 @@ func (c *Config) answers(ctx context.Context, kind history, source, dir string, 
 	expected.Hashes = map[string]uint32{}
 	for revision, hash := range found.Hashes {
 		expected.Hashes[fmt.Sprint(revision)] = hash
+	}
+	if kind.hasUsers {
+		found.Access.Visits = nil
+		expected.Access = found.Access
 	}
 	_, err = fmt.Sscanf(found.Keys[found.Revision][0], "%d keys", &expected.Keys)
 	return err

@@ -8,7 +8,9 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
+	"time"
 
 	"go.etcd.io/bbolt"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -37,6 +39,8 @@ type history struct {
 	first []string
 	// refused is what detcd says of the directory; empty means that it starts.
 	refused string
+	// hasUsers says that there are some, and guarded that authentication is on at the end.
+	hasUsers, guarded bool
 	// walApart puts the log into a directory of its own.
 	walApart bool
 	// golden directories are kept in the repository for detcd's own tests.
@@ -67,10 +71,21 @@ var histories = []history{
 	{name: "version-3.5", why: "without a storage version, as 3.5 left it", write: plain, end: steps(stop, migrate("3.5"))},
 	{name: "log-of-3.5", why: "the log began under etcd 3.5", write: plain, end: steps(stop, backTo35(""))},
 	{name: "log-of-3.5-killed", why: "the log began under etcd 3.5 and is ahead of the database", write: plain, end: steps(kill, forget, backTo35(""))},
-	{name: "auth", why: "authentication is enabled", write: auth, end: steps(stop), golden: true,
-		refused: "importing a store with authentication enabled is not built yet in detcd"},
-	{name: "auth-in-log", why: "authentication was enabled just before a kill", write: auth, end: steps(kill, forget),
-		refused: "importing a log that enables authentication (entry"},
+	{name: "auth", why: "users and roles, and authentication is on: a part of it is only in the log",
+		write: all(plain, users, settled, guard, plain), end: steps(kill), hasUsers: true, guarded: true, golden: true},
+	{name: "auth-stopped", why: "the same, stopped in order",
+		write: all(plain, users, guard, plain), end: steps(stop), hasUsers: true, guarded: true},
+	{name: "auth-in-log", why: "the same, all of it in the log",
+		write: all(plain, users, guard, plain), end: steps(kill, forget), hasUsers: true, guarded: true},
+	{name: "auth-off", why: "the same, but authentication was switched off again",
+		write: all(plain, users, guard, unguard), end: steps(kill), hasUsers: true, golden: true},
+	{name: "auth-restored", why: "with users, made by etcdutl snapshot restore",
+		write: all(plain, users, guard), end: steps(restore()), hasUsers: true, guarded: true},
+	{name: "auth-sent", why: "with users, in a database that a leader sent and that was not put in its place yet",
+		flags: []string{"--snapshot-count", "20", "--snapshot-catchup-entries", "5"},
+		write: all(plain, users, guard, plain), end: steps(stop, sent), hasUsers: true, guarded: true},
+	{name: "long-name", why: "the log has a user whose name is longer than detcd's tables take", write: longName, end: steps(kill, forget), golden: true,
+		refused: "importing a name of 600 bytes for a user or role (entry"},
 	{name: "learner", why: "a learner was added", write: add(true), end: steps(stop), golden: true},
 	{name: "two-members", why: "a second member was added and never came: the first goes on alone", write: add(false), end: steps(kill),
 		first: []string{"--force-new-cluster"}},
@@ -164,20 +179,6 @@ func alarm(ctx context.Context, m *maker) error {
 	return err
 }
 
-func auth(ctx context.Context, m *maker) error {
-	if err := plain(ctx, m); err != nil {
-		return err
-	}
-	if _, err := m.client.UserAdd(ctx, "root", "secret"); err != nil {
-		return err
-	}
-	if _, err := m.client.UserGrantRole(ctx, "root", "root"); err != nil {
-		return err
-	}
-	_, err := m.client.AuthEnable(ctx)
-	return err
-}
-
 func add(learner bool) func(context.Context, *maker) error {
 	return func(ctx context.Context, m *maker) error {
 		if err := plain(ctx, m); err != nil {
@@ -189,6 +190,16 @@ func add(learner bool) func(context.Context, *maker) error {
 		}
 		_, err := join(ctx, []string{"http://127.0.0.1:9"})
 		return err
+	}
+}
+
+// settled waits until the database has what was written, as it does every 100 ms.
+func settled(ctx context.Context, _ *maker) error {
+	select {
+	case <-ctx.Done():
+		return ctx.Err()
+	case <-time.After(time.Second / 2):
+		return nil
 	}
 }
 
@@ -237,9 +248,25 @@ func forget(_ context.Context, m *maker) error {
 			if err := tx.DeleteBucket([]byte(name)); err != nil && !errors.Is(err, bbolt.ErrBucketNotFound) {
 				return err
 			}
+			if _, err := tx.CreateBucket([]byte(name)); err != nil {
+				return err
+			}
 		}
 		return nil
 	})
+}
+
+// sent leaves what a crash leaves behind a snapshot from a leader: the new database is there, under the name of the log's newest mark.
+func sent(ctx context.Context, m *maker) error {
+	snaps, err := filepath.Glob(filepath.Join(filepath.Dir(m.database()), "*.snap"))
+	if err != nil || len(snaps) == 0 {
+		return fmt.Errorf("no .snap file: %w", err)
+	}
+	_, index, _ := strings.Cut(strings.TrimSuffix(filepath.Base(slices.Max(snaps)), ".snap"), "-")
+	if err := copyTree(m.database(), filepath.Join(filepath.Dir(m.database()), index+".snap.db")); err != nil {
+		return err
+	}
+	return forget(ctx, m)
 }
 
 // backTo35 makes the log one that began under etcd 3.5.

@@ -6,6 +6,7 @@
 package move
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
@@ -17,6 +18,8 @@ import (
 	"path/filepath"
 	"strings"
 
+	clientv3 "go.etcd.io/etcd/client/v3"
+
 	"detcd.io/conformance/internal/process"
 )
 
@@ -24,6 +27,7 @@ import (
 type Config struct {
 	Etcd, Etcdutl, Detcd, Detcdutl string
 	Root                           string
+	Older                          string // an etcd of an earlier version, which writes the directories; empty is Etcd
 	Only                           string // one kind; empty is all
 	Keep                           bool   // the directories of what agreed, too
 	Out                            io.Writer
@@ -146,7 +150,7 @@ func (j *journey) back(ctx context.Context, detcd *process.Member) error {
 
 // writeOn changes a member a little and says what it holds then.
 func (j *journey) writeOn(ctx context.Context, member *process.Member) (*facts, error) {
-	client, err := dial(member)
+	client, err := j.dial(member)
 	if err != nil {
 		return nil, err
 	}
@@ -163,16 +167,29 @@ func (j *journey) writeOn(ctx context.Context, member *process.Member) (*facts, 
 	if err != nil {
 		return nil, fmt.Errorf("writing on: %w", err)
 	}
-	return look(ctx, client)
+	if j.kind.hasUsers {
+		if err := addLate(ctx, client, member); err != nil {
+			return nil, fmt.Errorf("adding a user: %w", err)
+		}
+	}
+	return look(ctx, client, member)
+}
+
+// dial comes as somebody who may do everything.
+func (j *journey) dial(member *process.Member) (*clientv3.Client, error) {
+	if j.kind.guarded {
+		return dialAs(member, root)
+	}
+	return dial(member)
 }
 
 func (j *journey) look(ctx context.Context, member *process.Member) (*facts, error) {
-	client, err := dial(member)
+	client, err := j.dial(member)
 	if err != nil {
 		return nil, err
 	}
 	defer client.Close()
-	return look(ctx, client)
+	return look(ctx, client, member)
 }
 
 func (j *journey) same(ctx context.Context, where string, expected *facts, member *process.Member) error {
@@ -238,7 +255,7 @@ func (j *journey) refusal(source string) error {
 
 // make lets a real etcd write a directory and returns its path.
 func (c *Config) make(ctx context.Context, kind history, dir string) (string, error) {
-	m := &maker{Config: c, member: process.New("source", c.Etcd, dir)}
+	m := &maker{Config: c, member: process.New("source", cmp.Or(c.Older, c.Etcd), dir)}
 	m.member.Flags = kind.flags
 	if kind.walApart {
 		m.member.Flags = append(m.member.Flags, "--wal-dir", walApart(m.member.DataDir()))

@@ -13,6 +13,9 @@ func some() *facts {
 		Keys:   map[int64][]string{2: {`"a"="1"`}, 3: {`"a"="2"`}},
 		Hashes: map[int64]uint32{2: 20, 3: 30},
 		Leases: []string{"70 granted 10"}, Alarms: []string{"1 NOSPACE"}, Members: []string{"1"},
+		Access: &access{
+			Revision: 5, Users: map[string][]string{"u": {"r"}}, Roles: map[string][][3]string{"r": {{"READ", "a", ""}}}, Visits: []string{"u with \"p\": yes"},
+		},
 	}
 }
 
@@ -29,6 +32,11 @@ func TestDifferenceSeesEveryFact(t *testing.T) {
 		"lease":      func(f *facts) { f.Leases = nil },
 		"alarm":      func(f *facts) { f.Alarms = append(f.Alarms, "2 CORRUPT") },
 		"member":     func(f *facts) { f.Members[0] = "2" },
+		"switch":     func(f *facts) { f.Access.Enabled = true },
+		"change":     func(f *facts) { f.Access.Revision++ },
+		"user":       func(f *facts) { f.Access.Users["u"] = nil },
+		"role":       func(f *facts) { f.Access.Roles["r"][0][0] = "WRITE" },
+		"visit":      func(f *facts) { f.Access.Visits[0] = "u with \"p\": no" },
 	}
 	for name, change := range changes {
 		other := some()

@@ -9,7 +9,9 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 
+	"detcd.io/conformance/internal/certificates"
 	"detcd.io/conformance/internal/compare"
 	"detcd.io/conformance/internal/process"
 	"detcd.io/conformance/internal/script"
@@ -23,11 +25,20 @@ type Pair struct {
 	Etcd, Detcd *process.Member
 
 	dir      string
+	access   []compare.Access
 	sessions []*compare.Session
 }
 
+// bcryptCost is the least that there is: passwords are compared here, not guarded.
+const bcryptCost = "4"
+
 // Start starts both under a new directory inside root, with these flags behind the usual ones.
 func Start(binaries Binaries, root string, flags ...string) (*Pair, error) {
+	return StartIn(binaries, root, "", flags...)
+}
+
+// StartIn does the same in a setting.
+func StartIn(binaries Binaries, root string, setting script.Setting, flags ...string) (*Pair, error) {
 	dir, err := os.MkdirTemp(root, "pair-")
 	if err != nil {
 		return nil, err
@@ -37,12 +48,44 @@ func Start(binaries Binaries, root string, flags ...string) (*Pair, error) {
 		Detcd: process.New("detcd", binaries.Detcd, filepath.Join(dir, "detcd")),
 		dir:   dir,
 	}
-	p.Etcd.Flags, p.Detcd.Flags = flags, flags
+	authority, more, err := prepare(setting, dir)
+	if err != nil {
+		return nil, err
+	}
+	for _, member := range p.members() {
+		member.Flags, member.Authority = slices.Concat(more, flags), authority
+		p.access = append(p.access, compare.Access{Authority: authority, HasUsers: setting != "", Tokens: compare.NewTokens()})
+	}
 	if err := p.start(); err != nil {
 		p.Kill()
 		return nil, err
 	}
 	return p, nil
+}
+
+// UserFlags are those of servers with users.
+func UserFlags() []string { return []string{"--bcrypt-cost", bcryptCost} }
+
+// prepare writes the files that a setting needs, and names its flags.
+func prepare(setting script.Setting, dir string) (*certificates.Authority, []string, error) {
+	flags := UserFlags()
+	switch setting {
+	case "":
+		return nil, nil, nil
+	case script.Users:
+		return nil, flags, nil
+	case script.UsersTLS:
+		authority, err := certificates.New(filepath.Join(dir, "tls"))
+		return authority, flags, err
+	case script.UsersSigned, script.UsersChecked:
+		public, private, err := certificates.TokenKeys(filepath.Join(dir, "tls"))
+		tokens := "jwt,sign-method=ES256,pub-key=" + public
+		if setting == script.UsersSigned {
+			tokens += ",priv-key=" + private
+		}
+		return nil, append(flags, "--auth-token", tokens), err
+	}
+	return nil, nil, fmt.Errorf("unknown setting %q", setting)
 }
 
 // Dir holds both data directories and logs.
@@ -62,8 +105,9 @@ func (p *Pair) start() error {
 	if err := errors.Join(<-failed, <-failed); err != nil {
 		return err
 	}
-	for _, member := range p.members() {
-		session, err := compare.Dial(member.Addr())
+	for i, member := range p.members() {
+		p.access[i].Tokens.Forget()
+		session, err := compare.Dial(member.Addr(), p.access[i])
 		if err != nil {
 			return err
 		}
@@ -145,13 +189,13 @@ type Mismatch struct {
 }
 
 // Replay runs the operations from the start and returns the first difference, or nil.
-func Replay(ctx context.Context, binaries Binaries, root string, ops []script.Op) (*Mismatch, error) {
-	p, err := Start(binaries, root)
+func Replay(ctx context.Context, binaries Binaries, root string, script script.Script) (*Mismatch, error) {
+	p, err := StartIn(binaries, root, script.Setting)
 	if err != nil {
 		return nil, err
 	}
 	defer p.Remove()
-	for i, op := range ops {
+	for i, op := range script.Ops {
 		if err := ctx.Err(); err != nil {
 			return nil, err
 		}

@@ -27,6 +27,9 @@ func (m *Member) Attempt() (string, error) {
 	return "", errors.New("no port stays free")
 }
 
+// Launch starts a member and does not wait for it.
+func (m *Member) Launch() error { return m.launch() }
+
 func (m *Member) awaitOutcome() (string, error) {
 	deadline := time.After(readyWithin)
 	for {

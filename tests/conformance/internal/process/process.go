@@ -17,6 +17,8 @@ import (
 	"sync"
 	"syscall"
 	"time"
+
+	"detcd.io/conformance/internal/certificates"
 )
 
 // What both servers advertise. Nobody connects there: a single member calls no peer.
@@ -40,7 +42,10 @@ type Member struct {
 	// Env is added to a clean environment.
 	Env []string
 	// Place is set for one of several members; otherwise it is alone.
-	Place  *Place
+	Place *Place
+	// Authority, if set, has signed the server's certificate, and clients must have one of it.
+	Authority *certificates.Authority
+
 	binary string
 	dir    string
 	data   string // where it is not in dir
@@ -87,6 +92,16 @@ func (m *Member) Become(name, binary, dataDir string) {
 
 // Addr is where the running member serves clients.
 func (m *Member) Addr() string { return m.client }
+
+// URL is the same with its scheme.
+func (m *Member) URL() string { return m.withScheme("http://" + m.client) }
+
+func (m *Member) withScheme(url string) string {
+	if m.Authority == nil {
+		return url
+	}
+	return strings.Replace(url, "http:", "https:", 1)
+}
 
 // PeerAddr is where the running member serves other members.
 func (m *Member) PeerAddr() string { return m.peer }
@@ -152,14 +167,17 @@ func (m *Member) launch() error {
 	words := append([]string{
 		"--name", name,
 		"--data-dir", m.DataDir(),
-		"--listen-client-urls", "http://" + m.client,
-		"--advertise-client-urls", clientURL,
+		"--listen-client-urls", m.URL(),
+		"--advertise-client-urls", m.withScheme(clientURL),
 		"--listen-peer-urls", "http://" + m.peer,
 		"--initial-advertise-peer-urls", peerURL,
 		"--initial-cluster", initial,
 		"--initial-cluster-state", state,
 		"--initial-cluster-token", ClusterToken,
 	}, m.Flags...)
+	if m.Authority != nil {
+		words = append(words, m.Authority.Flags()...)
+	}
 	if m.Words != nil {
 		if words, err = m.Words(m, words); err != nil {
 			return err

@@ -27,7 +27,15 @@ var pollClient = &http.Client{
 
 // Get fetches a path of the member's client port and returns status and body.
 func (m *Member) Get(path string) (int, string, error) {
-	response, err := pollClient.Get("http://" + m.client + path)
+	client := pollClient
+	if m.Authority != nil {
+		config, err := m.Authority.Client("")
+		if err != nil {
+			return 0, "", err
+		}
+		client = &http.Client{Timeout: pollClient.Timeout, Transport: &http.Transport{DisableKeepAlives: true, TLSClientConfig: config}}
+	}
+	response, err := client.Get(m.URL() + path)
 	if err != nil {
 		return 0, "", err
 	}

@@ -32,8 +32,9 @@ const (
 type Config struct {
 	Binaries pair.Binaries
 	Etcdctl  string
-	Root     string        // temporary data directories
-	Scripts  string        // where a shrunk mismatch is written
+	Root     string // temporary data directories
+	Scripts  string // where a shrunk mismatch is written
+	Setting  script.Setting
 	Ops      int           // drawn operations per seed
 	Shrink   time.Duration // longest search for a smaller sequence; 0 does not search
 	Keep     bool          // leave the data directories of a failed seed in place
@@ -52,7 +53,9 @@ func (s *Score) Add(other Score) {
 type seedRun struct {
 	Config
 	seed     uint64
+	name     string
 	pair     *pair.Pair
+	draw     *generate.Generator
 	played   []script.Op
 	revision int64
 	refused  int // operations that both servers answered with an error
@@ -61,8 +64,12 @@ type seedRun struct {
 
 // Seed runs one seed to its end or to its first difference.
 func Seed(ctx context.Context, config Config, seed uint64) Score {
-	r := &seedRun{Config: config, seed: seed, revision: 1}
-	p, err := pair.Start(config.Binaries, config.Root)
+	r := &seedRun{Config: config, seed: seed, revision: 1, name: fmt.Sprint("seed ", seed), draw: generate.New(seed)}
+	if config.Setting != "" {
+		r.name = fmt.Sprintf("%s, seed %d", config.Setting, seed)
+		r.draw = generate.WithUsers(seed, config.Setting)
+	}
+	p, err := pair.StartIn(config.Binaries, config.Root, config.Setting)
 	if err != nil {
 		r.fail(fmt.Sprintf("start: %v", err))
 		return r.score
@@ -73,7 +80,7 @@ func Seed(ctx context.Context, config Config, seed uint64) Score {
 	}
 	if r.score.Failed > 0 && r.Keep {
 		r.pair.Kill()
-		fmt.Fprintf(r.Out, "seed %d: both data directories are kept in %s\n", r.seed, r.pair.Dir())
+		fmt.Fprintf(r.Out, "%s: both data directories are kept in %s\n", r.name, r.pair.Dir())
 	} else {
 		r.pair.Remove()
 	}
@@ -82,28 +89,27 @@ func Seed(ctx context.Context, config Config, seed uint64) Score {
 
 // play draws and runs the operations; false says that there was a difference.
 func (r *seedRun) play(ctx context.Context) bool {
-	generator := generate.New(r.seed)
 	for i := range r.Ops {
 		switch {
 		case i > 0 && i == r.Ops/3 && !r.all(ctx, r.restart(script.Kill)):
 			return false
 		case i > 0 && i == r.Ops*2/3 && !r.all(ctx, r.restart(script.Stop)):
 			return false
-		case i > 0 && i%hashEvery == 0 && !r.all(ctx, generate.Sweep(0)):
+		case i > 0 && i%hashEvery == 0 && !r.all(ctx, r.draw.Sweep(0)):
 			return false
 		}
-		if !r.step(ctx, generator.Next(r.revision)) {
+		if !r.step(ctx, r.draw.Next(r.revision)) {
 			return false
 		}
 		if (i+1)%progressEvery == 0 {
-			fmt.Fprintf(r.Out, "seed %d: %d of %d operations, revision %d\n", r.seed, i+1, r.Ops, r.revision)
+			fmt.Fprintf(r.Out, "%s: %d of %d operations, revision %d\n", r.name, i+1, r.Ops, r.revision)
 		}
 	}
-	return r.all(ctx, generate.Sweep(r.revision))
+	return r.all(ctx, r.draw.Sweep(r.revision))
 }
 
 func (r *seedRun) restart(kind script.Kind) []script.Op {
-	return append([]script.Op{{Kind: kind, Via: script.Stub}}, generate.Sweep(r.revision)...)
+	return append([]script.Op{{Kind: kind, Via: script.Stub}}, r.draw.Sweep(r.revision)...)
 }
 
 func (r *seedRun) all(ctx context.Context, ops []script.Op) bool {
@@ -136,14 +142,14 @@ func (r *seedRun) step(ctx context.Context, op script.Op) bool {
 		r.refused++
 	}
 	if verdict.Expected != "" {
-		fmt.Fprintf(r.Out, "seed %d: operation %d differs on purpose: %s\n", r.seed, len(r.played), verdict.Expected)
+		fmt.Fprintf(r.Out, "%s: operation %d differs on purpose: %s\n", r.name, len(r.played), verdict.Expected)
 	}
 	return true
 }
 
 // snapshots compares what both give away.
 func (r *seedRun) snapshots(ctx context.Context) bool {
-	agreed, err := snapshots.Compare(ctx, r.pair.Etcd, r.pair.Detcd, r.Binaries.Etcd, r.pair.Dir())
+	agreed, err := snapshots.Compare(ctx, r.pair.Etcd, r.pair.Detcd, r.Binaries.Etcd, r.pair.Dir(), r.Setting != "")
 	r.score.Passed += agreed
 	if err != nil {
 		r.fail("the snapshots differ: " + err.Error())
@@ -166,13 +172,13 @@ func (r *seedRun) logs() {
 		r.save(r.played)
 		return
 	}
-	fmt.Fprintf(r.Out, "seed %d: %d operations (%d of them refused) and %d entries of the logs agree\n",
-		r.seed, len(r.played), r.refused, agreed)
+	fmt.Fprintf(r.Out, "%s: %d operations (%d of them refused) and %d entries of the logs agree\n",
+		r.name, len(r.played), r.refused, agreed)
 }
 
 func (r *seedRun) fail(why string) {
 	r.score.Failed++
-	fmt.Fprintf(r.Out, "seed %d: DIFFERENCE\n%s\n", r.seed, indent(why))
+	fmt.Fprintf(r.Out, "%s: DIFFERENCE\n%s\n", r.name, indent(why))
 }
 
 // shrink looks for a smaller sequence that differs, and writes it down.
@@ -185,13 +191,13 @@ func (r *seedRun) shrink(ctx context.Context) {
 		attempts := 0
 		small = shrink.Shrink(bounded, r.played, func(ctx context.Context, ops []script.Op) (int, error) {
 			attempts++
-			mismatch, err := pair.Replay(ctx, r.Binaries, r.Root, ops)
+			mismatch, err := pair.Replay(ctx, r.Binaries, r.Root, script.Script{Setting: r.Setting, Ops: ops})
 			if err != nil || mismatch == nil {
 				return -1, err
 			}
 			return mismatch.At, nil
 		})
-		fmt.Fprintf(r.Out, "seed %d: %d operations are left of %d, after %d attempts\n", r.seed, len(small), len(r.played), attempts)
+		fmt.Fprintf(r.Out, "%s: %d operations are left of %d, after %d attempts\n", r.name, len(small), len(r.played), attempts)
 		const shown = 40
 		for i, op := range small[:min(shown, len(small))] {
 			fmt.Fprintf(r.Out, "  %d. %v\n", i+1, op)
@@ -201,21 +207,26 @@ func (r *seedRun) shrink(ctx context.Context) {
 }
 
 func (r *seedRun) save(ops []script.Op) {
-	path := filepath.Join(r.Scripts, fmt.Sprintf("mismatch-%d.json", r.seed))
+	name := fmt.Sprintf("mismatch-%d.json", r.seed)
+	if r.Setting != "" {
+		name = fmt.Sprintf("mismatch-%s-%d.json", r.Setting, r.seed)
+	}
+	path := filepath.Join(r.Scripts, name)
 	if err := os.MkdirAll(r.Scripts, 0o755); err != nil {
 		fmt.Fprintln(r.Out, err)
 		return
 	}
-	if err := script.Write(path, ops); err != nil {
+	if err := script.Write(path, script.Script{Setting: r.Setting, Ops: ops}); err != nil {
 		fmt.Fprintln(r.Out, err)
 		return
 	}
-	fmt.Fprintf(r.Out, "seed %d: repeat with -replay %s\n", r.seed, path)
+	fmt.Fprintf(r.Out, "%s: repeat with -replay %s\n", r.name, path)
 }
 
 // Replay repeats a script.
-func Replay(ctx context.Context, config Config, ops []script.Op) Score {
-	mismatch, err := pair.Replay(ctx, config.Binaries, config.Root, ops)
+func Replay(ctx context.Context, config Config, script script.Script) Score {
+	ops := script.Ops
+	mismatch, err := pair.Replay(ctx, config.Binaries, config.Root, script)
 	switch {
 	case err != nil:
 		fmt.Fprintf(config.Out, "replay: %v\n", err)

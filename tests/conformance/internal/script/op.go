@@ -57,6 +57,7 @@ const (
 type Op struct {
 	Kind    Kind
 	Via     Via
+	As      As
 	Stream  int
 	Request proto.Message
 }
@@ -99,6 +100,9 @@ func NewRequest(kind Kind) (proto.Message, error) {
 	case Kill, Stop:
 		return nil, nil
 	}
+	if method := kind.Method(); method != nil {
+		return NewMessage(method.Input())
+	}
 	return nil, fmt.Errorf("unknown kind of operation %q", kind)
 }
 
@@ -115,14 +119,15 @@ func (op Op) String() string {
 		text = fmt.Sprintf("%s… (%d bytes)", text[:noteBytes], len(text))
 	}
 	if op.Kind == Watch {
-		return fmt.Sprintf("%s on stream %d {%s}", op.Kind, op.Stream, text)
+		return fmt.Sprintf("%s on stream %d%v {%s}", op.Kind, op.Stream, op.As, text)
 	}
-	return fmt.Sprintf("%s/%s {%s}", op.Kind, op.Via, text)
+	return fmt.Sprintf("%s/%s%v {%s}", op.Kind, op.Via, op.As, text)
 }
 
 type line struct {
 	Kind    Kind            `json:"kind"`
 	Via     Via             `json:"via,omitempty"`
+	As      *As             `json:"as,omitempty"`
 	Stream  int             `json:"stream,omitempty"`
 	Note    string          `json:"note,omitempty"`
 	Request json.RawMessage `json:"request,omitempty"`
@@ -131,6 +136,9 @@ type line struct {
 // MarshalJSON writes the operation with a readable note beside the exact request.
 func (op Op) MarshalJSON() ([]byte, error) {
 	out := line{Kind: op.Kind, Via: op.Via, Stream: op.Stream}
+	if op.As != (As{}) {
+		out.As = &op.As
+	}
 	if op.Request != nil {
 		raw, err := protojson.Marshal(op.Request)
 		if err != nil {
@@ -161,19 +169,51 @@ func (op *Op) UnmarshalJSON(data []byte) error {
 		via = Stub
 	}
 	*op = Op{Kind: in.Kind, Via: via, Stream: in.Stream, Request: request}
+	if in.As != nil {
+		op.As = *in.As
+	}
 	return nil
 }
 
-// Write stores the operations as a JSON array, one operation per line.
-func Write(path string, ops []Op) error {
+// Setting names how both servers are started; "" is without anything.
+type Setting string
+
+// The settings in which there are users: with random tokens, with signed ones, with signed ones that others make, and with certificates.
+const (
+	Users        Setting = "users"
+	UsersSigned  Setting = "users-signed"
+	UsersChecked Setting = "users-checked"
+	UsersTLS     Setting = "users-tls"
+)
+
+// Script is what a run did, to be done again.
+type Script struct {
+	Setting Setting
+	Ops     []Op
+}
+
+// heading comes before the operations of a script whose servers are started in some other way.
+type heading struct {
+	Setting Setting `json:"setting,omitempty"`
+}
+
+// Write stores a script as a JSON array, one operation per line.
+func Write(path string, script Script) error {
+	var lines []any
+	if script.Setting != "" {
+		lines = append(lines, heading{script.Setting})
+	}
+	for _, op := range script.Ops {
+		lines = append(lines, op)
+	}
 	out := []byte("[\n")
-	for i, op := range ops {
-		text, err := json.Marshal(op)
+	for i, line := range lines {
+		text, err := json.Marshal(line)
 		if err != nil {
 			return err
 		}
 		out = append(out, text...)
-		if i+1 < len(ops) {
+		if i+1 < len(lines) {
 			out = append(out, ',')
 		}
 		out = append(out, '\n')
@@ -182,14 +222,25 @@ func Write(path string, ops []Op) error {
 }
 
 // Read loads a script that Write stored.
-func Read(path string) ([]Op, error) {
+func Read(path string) (script Script, err error) {
 	data, err := os.ReadFile(path)
 	if err != nil {
-		return nil, err
+		return script, err
 	}
-	var ops []Op
-	if err := json.Unmarshal(data, &ops); err != nil {
-		return nil, fmt.Errorf("%s: %w", path, err)
+	var lines []json.RawMessage
+	if err := json.Unmarshal(data, &lines); err != nil {
+		return script, fmt.Errorf("%s: %w", path, err)
 	}
-	return ops, nil
+	var first heading
+	if len(lines) > 0 && json.Unmarshal(lines[0], &first) == nil && first.Setting != "" {
+		script.Setting, lines = first.Setting, lines[1:]
+	}
+	for _, line := range lines {
+		var op Op
+		if err := json.Unmarshal(line, &op); err != nil {
+			return script, fmt.Errorf("%s: %w", path, err)
+		}
+		script.Ops = append(script.Ops, op)
+	}
+	return script, nil
 }

@@ -17,28 +17,35 @@ func TestAScriptReadsBackAsItWasWritten(t *testing.T) {
 			Success: []*pb.RequestOp{{}, {Request: &pb.RequestOp_RequestTxn{RequestTxn: &pb.TxnRequest{}}}},
 		}},
 		{Kind: Range, Via: Stub, Request: &pb.RangeRequest{SortOrder: 7, Limit: -1, RangeEnd: []byte{0}}},
+		{Kind: "Auth/UserAdd", Via: Stub, As: As{Token: Keeper, Certificate: "alice"}, Request: &pb.AuthUserAddRequest{Name: "bob"}},
 	}
 	path := filepath.Join(t.TempDir(), "script.json")
-	if err := Write(path, ops); err != nil {
+	if err := Write(path, Script{Setting: "tls", Ops: ops}); err != nil {
 		t.Fatal(err)
 	}
-	back, err := Read(path)
+	read, err := Read(path)
 	if err != nil {
 		t.Fatal(err)
 	}
+	if read.Setting != "tls" {
+		t.Errorf("the setting is %q", read.Setting)
+	}
+	back := read.Ops
 	if len(back) != len(ops) {
 		t.Fatalf("wrote %d operations, read %d", len(ops), len(back))
 	}
 	for i := range ops {
-		if back[i].Kind != ops[i].Kind || back[i].Via != ops[i].Via || !proto.Equal(back[i].Request, ops[i].Request) {
+		if back[i].Kind != ops[i].Kind || back[i].Via != ops[i].Via || back[i].As != ops[i].As || !proto.Equal(back[i].Request, ops[i].Request) {
 			t.Errorf("operation %d: wrote %v, read %v", i, ops[i], back[i])
 		}
 	}
 }
 
 func TestAnUnknownKindIsRefused(t *testing.T) {
-	var op Op
-	if err := op.UnmarshalJSON([]byte(`{"kind":"juggle"}`)); err == nil {
-		t.Fatal("an unknown kind was accepted")
+	for _, kind := range []string{"juggle", "Auth/Juggle", "Circus/UserAdd"} {
+		var op Op
+		if err := op.UnmarshalJSON([]byte(`{"kind":"` + kind + `"}`)); err == nil {
+			t.Fatalf("the unknown kind %q was accepted", kind)
+		}
 	}
 }

@@ -9,16 +9,21 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"os"
 	"path/filepath"
 	"time"
 
 	bolt "go.etcd.io/bbolt"
+	"go.etcd.io/etcd/api/v3/authpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/etcdutl/v3/snapshot"
 	"go.uber.org/zap"
+	"golang.org/x/crypto/bcrypt"
+	"google.golang.org/protobuf/proto"
 
 	"detcd.io/conformance/internal/process"
+	"detcd.io/conformance/internal/script"
 )
 
 const (
@@ -32,18 +37,19 @@ type side struct {
 	client *clientv3.Client
 	file   string
 	rows   map[string][]byte
+	users  map[string]string // and roles, and the switch
 	leases int
 	hash   uint32
 }
 
 // Compare makes both servers compact, copies and defragments them, and starts an etcd (binary) on detcd's copy.
-// It answers how many facts agree. Both servers are compacted and have a key more after it.
-func Compare(ctx context.Context, etcd, detcd *process.Member, binary, dir string) (int, error) {
+// It answers how many facts agree. Both servers are compacted and have a key more after it. With users it is the keeper who asks.
+func Compare(ctx context.Context, etcd, detcd *process.Member, binary, dir string, hasUsers bool) (int, error) {
 	ctx, cancel := context.WithTimeout(ctx, callWithin)
 	defer cancel()
 	sides := []*side{{name: "etcd"}, {name: "detcd"}}
 	for i, member := range []*process.Member{etcd, detcd} {
-		client, err := clientv3.New(clientv3.Config{Endpoints: []string{"http://" + member.Addr()}, DialTimeout: callWithin, Logger: zap.NewNop()})
+		client, err := connect(member, hasUsers)
 		if err != nil {
 			return 0, err
 		}
@@ -57,16 +63,41 @@ func Compare(ctx context.Context, etcd, detcd *process.Member, binary, dir strin
 	if err := equalRows(theirs.rows, ours.rows); err != nil {
 		return 0, err
 	}
+	if !maps.Equal(theirs.users, ours.users) {
+		return 0, fmt.Errorf("users and roles of etcd's copy\n%v\nof detcd's\n%v", theirs.users, ours.users)
+	}
 	if theirs.leases != ours.leases {
 		return 0, fmt.Errorf("etcd's copy has %d leases, detcd's %d", theirs.leases, ours.leases)
 	}
 	if theirs.hash != ours.hash {
 		return 0, fmt.Errorf("after defragmentation etcd's hash is %d, detcd's %d", theirs.hash, ours.hash)
 	}
-	if err := restored(ctx, ours, binary, dir); err != nil {
+	hash, err := restored(ctx, ours, binary, dir, hasUsers)
+	if err == nil && hash != ours.hash {
+		// A start can change what etcd counts, also on its own copy.
+		var own uint32
+		if own, err = restored(ctx, theirs, binary, dir, hasUsers); err == nil && hash != own {
+			err = fmt.Errorf("the hash is %d, that of etcd's own copy %d, and detcd's was %d", hash, own, ours.hash)
+		}
+	}
+	if err != nil {
 		return 0, fmt.Errorf("detcd's copy restored by etcd: %w", err)
 	}
-	return len(ours.rows) + 3, nil
+	return len(ours.rows) + len(ours.users) + 3, nil
+}
+
+func connect(member *process.Member, hasUsers bool) (*clientv3.Client, error) {
+	config := clientv3.Config{Endpoints: []string{member.URL()}, DialTimeout: callWithin, Logger: zap.NewNop()}
+	if hasUsers {
+		config.Username, config.Password = script.Keeper, script.KeeperPassword
+	}
+	if member.Authority != nil {
+		var err error
+		if config.TLS, err = member.Authority.Client(""); err != nil {
+			return nil, err
+		}
+	}
+	return clientv3.New(config)
 }
 
 // take compacts, copies, reads the copy, and defragments.
@@ -128,17 +159,43 @@ func (s *side) read() error {
 		return err
 	}
 	defer db.Close()
-	s.rows = map[string][]byte{}
+	s.rows, s.users = map[string][]byte{}, map[string]string{}
 	return db.View(func(tx *bolt.Tx) error {
 		for err := range tx.Check() {
 			return fmt.Errorf("bbolt check: %w", err)
 		}
 		s.leases = tx.Bucket([]byte("lease")).Stats().KeyN
+		if err := readUsers(tx, s.users); err != nil {
+			return err
+		}
 		return tx.Bucket([]byte("key")).ForEach(func(k, v []byte) error {
 			s.rows[string(k)] = bytes.Clone(v)
 			return nil
 		})
 	})
+}
+
+// readUsers reads users and roles as etcd keeps them, but for the salt in a password's hash.
+func readUsers(tx *bolt.Tx, into map[string]string) error {
+	for _, bucket := range []string{"auth", "authUsers", "authRoles"} {
+		err := tx.Bucket([]byte(bucket)).ForEach(func(k, v []byte) error {
+			text := fmt.Sprintf("%x", v)
+			if bucket == "authUsers" {
+				var user authpb.User
+				if err := proto.Unmarshal(v, &user); err != nil {
+					return err
+				}
+				cost, err := bcrypt.Cost(user.Password)
+				text = fmt.Sprintf("%s, roles %q, password of cost %d (%v), options %v", user.Name, user.Roles, cost, err, user.Options)
+			}
+			into[bucket+" "+string(k)] = text
+			return nil
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 func equalRows(theirs, ours map[string][]byte) error {
@@ -162,32 +219,29 @@ func revision(key string) string {
 	return fmt.Sprintf("%d.%d%s", binary.BigEndian.Uint64([]byte(key[:8])), binary.BigEndian.Uint64([]byte(key[9:revisions])), key[revisions:])
 }
 
-// restored lets etcd's tool make a data directory of the copy, and etcd start on it.
-func restored(ctx context.Context, ours *side, binary, dir string) error {
-	member := process.New("etcd on detcd's copy", binary, filepath.Join(dir, "restored"))
+// restored lets etcd's tool make a data directory of a copy, and etcd start on it, whose hash is returned.
+func restored(ctx context.Context, copied *side, binary, dir string, hasUsers bool) (uint32, error) {
+	member := process.New("etcd on the copy of "+copied.name, binary, filepath.Join(dir, "restored-"+copied.name))
 	err := snapshot.NewV3(zap.NewNop()).Restore(snapshot.RestoreConfig{
-		SnapshotPath: ours.file, Name: process.MemberName, OutputDataDir: member.DataDir(),
+		SnapshotPath: copied.file, Name: process.MemberName, OutputDataDir: member.DataDir(),
 		PeerURLs: []string{process.PeerURL}, InitialCluster: process.MemberName + "=" + process.PeerURL,
 		InitialClusterToken: process.ClusterToken,
 	})
 	if err != nil {
-		return err
+		return 0, err
 	}
 	if err := member.Start(); err != nil {
-		return err
+		return 0, err
 	}
 	defer member.Kill()
-	client, err := clientv3.New(clientv3.Config{Endpoints: []string{"http://" + member.Addr()}, DialTimeout: callWithin, Logger: zap.NewNop()})
+	client, err := connect(member, hasUsers)
 	if err != nil {
-		return err
+		return 0, err
 	}
 	defer client.Close()
 	hash, err := client.HashKV(ctx, client.Endpoints()[0], 0)
 	if err != nil {
-		return err
+		return 0, err
 	}
-	if hash.Hash != ours.hash {
-		return fmt.Errorf("the hash is %d, detcd's %d", hash.Hash, ours.hash)
-	}
-	return nil
+	return hash.Hash, nil
 }

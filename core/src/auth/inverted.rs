@@ -1,0 +1,131 @@
+//! Ranges that end before they begin, or where they begin: which of them etcd allows.
+//!
+//! Such a range holds no key, but a transaction with one in it is refused or carried out as a whole, so that all members must agree. etcd looks for a permission that holds the first key, in
+//! an interval tree whose search passes over some nodes if the range is inverted. What is found depends on the shape of the tree, so this is the same tree: red and black as in Cormen's
+//! book, filled in the order of roles and permissions.
+
+use alloc::boxed::Box;
+
+use super::ranges::{End, Range};
+
+type Tree<'a> = Option<Box<Node<'a>>>;
+
+const LEFT: usize = 0;
+
+#[derive(Debug)]
+struct Node<'a> {
+    range: Range<'a>,
+    is_red: bool,
+    /// Left and right.
+    sides: [Tree<'a>; 2],
+}
+
+/// Whether etcd finds the first key of an inverted range in one of those that are permitted, given in the order of roles and permissions.
+pub(super) fn is_allowed<'a>(permitted: impl Iterator<Item = Range<'a>>, begin: &[u8], end: &[u8]) -> bool {
+    let mut tree = None;
+    for range in permitted {
+        let mut root = insert(tree, range);
+        root.is_red = false;
+        tree = Some(root);
+    }
+    finds(&tree, begin, end)
+}
+
+fn insert<'a>(tree: Tree<'a>, range: Range<'a>) -> Box<Node<'a>> {
+    let Some(mut node) = tree else { return Box::new(Node { range, is_red: true, sides: [None, None] }) };
+    let side = usize::from((node.range.begin, node.range.end) <= (range.begin, range.end));
+    node.sides[side] = Some(insert(node.sides[side].take(), range));
+    balance(node, side)
+}
+
+/// Mends two red nodes in a row below this one, of which the upper one is on this side.
+fn balance(mut node: Box<Node<'_>>, side: usize) -> Box<Node<'_>> {
+    let other = 1 - side;
+    let Some(parent) = node.sides[side].take_if(|parent| parent.is_red && parent.sides.iter().any(is_red)) else {
+        return node;
+    };
+    if is_red(&node.sides[other]) {
+        node.is_red = true;
+        node.sides[side] = Some(parent);
+        for child in node.sides.iter_mut().flatten() {
+            child.is_red = false;
+        }
+        return node;
+    }
+    let mut top = if is_red(&parent.sides[other]) { lift(parent, other) } else { parent };
+    (top.is_red, node.is_red) = (false, true);
+    node.sides[side] = Some(top);
+    lift(node, side)
+}
+
+fn is_red(tree: &Tree<'_>) -> bool {
+    tree.as_ref().is_some_and(|node| node.is_red)
+}
+
+/// Turns the tree so that the node on this side is on top.
+fn lift(mut node: Box<Node<'_>>, side: usize) -> Box<Node<'_>> {
+    let mut top = node.sides[side].take().expect("a red node is there");
+    node.sides[side] = top.sides[1 - side].take();
+    top.sides[1 - side] = Some(node);
+    top
+}
+
+fn finds(tree: &Tree<'_>, begin: &[u8], end: &[u8]) -> bool {
+    let Some(node) = tree else { return false };
+    if begin < node.range.begin {
+        return finds(&node.sides[LEFT], begin, end);
+    }
+    let is_before = |range_end| End::Before(begin) < range_end;
+    // Behind this range, the search goes on only if it meets what lies between here and the last end below.
+    is_before(node.range.end)
+        || is_before(last_end(node)) && node.range.begin < end && node.sides.iter().any(|side| finds(side, begin, end))
+}
+
+fn last_end<'a>(node: &Node<'a>) -> End<'a> {
+    node.sides.iter().flatten().map(|side| last_end(side)).fold(node.range.end, Ord::max)
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::vec::Vec;
+
+    use super::*;
+
+    /// etcd's own tree says the same: `TestInvertedRanges` in `tests/conformance/internal/refusals` holds the other half.
+    const SAID_BY_ETCD: u32 = 2_305_727_922;
+
+    #[test]
+    fn inverted_ranges_are_judged_like_by_etcd() {
+        const KEYS: [[u8; 1]; 40] = {
+            let mut keys = [[0]; 40];
+            let mut key = 0;
+            while key < 40 {
+                keys[key as usize] = [key + 1];
+                key += 1;
+            }
+            keys
+        };
+        let mut state = 1_u64;
+        let mut draw = |below: usize| {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            usize::try_from(state >> 33).expect("31 bits") % below
+        };
+        let mut said = 0_u32;
+        for _ in 0..300 {
+            let count = 1 + draw(20);
+            let permitted: Vec<Range<'_>> = (0..count)
+                .map(|_| {
+                    let begin = draw(30);
+                    Range::new(&KEYS[begin], &KEYS[begin + 1 + draw(8)])
+                })
+                .collect();
+            for (place, begin) in KEYS[..30].iter().enumerate() {
+                for end in &KEYS[..=place] {
+                    let is_allowed = is_allowed(permitted.iter().copied(), begin, end);
+                    said = said.wrapping_mul(31).wrapping_add(is_allowed.into());
+                }
+            }
+        }
+        assert_eq!(said, SAID_BY_ETCD);
+    }
+}

@@ -1,0 +1,147 @@
+//! The order of a role's permissions where several have the same first key.
+//!
+//! It counts: a grant replaces the first one under its key, or adds one. etcd sorts them by that key alone, with Go's sort, which leaves the order of equal ones to its steps. So these are the
+//! same steps, those of a pattern-defeating quicksort: members that ordered otherwise would soon allow something else.
+
+use alloc::vec::Vec;
+
+use crate::command::Permission;
+
+/// So few, in a part or in all, are sorted by insertion, which keeps the order of equal ones.
+const INSERTED_MAX: usize = 12;
+/// With more, the last one is moved to its place like by insertion, too.
+const SPLIT_MAX: usize = 49;
+
+/// Adds a permission to those of a role.
+pub(crate) fn insert(permissions: &mut Vec<Permission>, given: Permission) {
+    permissions.push(given);
+    let count = permissions.len();
+    if count <= SPLIT_MAX {
+        sort(permissions, 0, count);
+    } else {
+        insertion(permissions);
+    }
+}
+
+fn insertion(part: &mut [Permission]) {
+    part.sort_by(|one, other| one.key.cmp(&other.key));
+}
+
+fn sort(all: &mut [Permission], mut from: usize, mut to: usize) {
+    let (mut is_balanced, mut was_sorted) = (true, true);
+    while INSERTED_MAX < to - from {
+        if !is_balanced {
+            shuffle(&mut all[from..to]);
+        }
+        let (pivot, is_rising) = pivot(all, from, to);
+        if is_balanced && was_sorted && is_rising && all[from..to].is_sorted_by_key(|permission| &permission.key) {
+            return;
+        }
+        if 0 < from && all[pivot].key <= all[from - 1].key {
+            // What equals the part before has its place.
+            (from, _) = split(all, from, to, pivot, |one, pivot| one.key <= pivot.key);
+            continue;
+        }
+        let (begin, is_sorted) = split(all, from, to, pivot, |one, pivot| one.key < pivot.key);
+        was_sorted = is_sorted;
+        let middle = begin - 1;
+        all.swap(from, middle);
+        let (left, right) = (middle - from, to - middle);
+        is_balanced = (to - from) / 8 <= left.min(right);
+        if left < right {
+            sort(all, from, middle);
+            from = middle + 1;
+        } else {
+            sort(all, middle + 1, to);
+            to = middle;
+        }
+    }
+    insertion(&mut all[from..to]);
+}
+
+/// The median of three, and whether they were in order.
+fn pivot(all: &[Permission], from: usize, to: usize) -> (usize, bool) {
+    let quarter = (to - from) / 4;
+    let mut places = [1, 2, 3].map(|times| from + times * quarter);
+    let mut is_rising = true;
+    for one in [0, 1, 0] {
+        if all[places[one + 1]].key < all[places[one]].key {
+            places.swap(one, one + 1);
+            is_rising = false;
+        }
+    }
+    (places[1], is_rising)
+}
+
+/// Puts the pivot first and behind it those that stay left of it. Answers where the others begin, and whether nothing had to move.
+fn split(
+    all: &mut [Permission],
+    from: usize,
+    to: usize,
+    pivot: usize,
+    stays_left: fn(&Permission, &Permission) -> bool,
+) -> (usize, bool) {
+    all.swap(from, pivot);
+    let (mut left, mut right, mut is_sorted) = (from + 1, to, true);
+    loop {
+        while left < right && stays_left(&all[left], &all[from]) {
+            left += 1;
+        }
+        while left < right && !stays_left(&all[right - 1], &all[from]) {
+            right -= 1;
+        }
+        if left == right {
+            return (left, is_sorted);
+        }
+        all.swap(left, right - 1);
+        (left, right, is_sorted) = (left + 1, right - 1, false);
+    }
+}
+
+/// Exchanges three in the middle with others, after a bad pivot. What is drawn follows from the length.
+fn shuffle(part: &mut [Permission]) {
+    let length = part.len();
+    let mut state = length as u64;
+    let mask = (length + 1).next_power_of_two() - 1;
+    let middle = length / 4 * 2;
+    for place in middle - 1..=middle + 1 {
+        state ^= state << 13;
+        state ^= state >> 7;
+        state ^= state << 17;
+        let drawn = usize::try_from(state & mask as u64).expect("it is less than twice the length");
+        part.swap(place, drawn.checked_sub(length).unwrap_or(drawn));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::command::PermissionKind;
+
+    /// Go's sort says the same: `TestOrderOfPermissions` in `tests/conformance/internal/refusals` holds the other half.
+    const ORDERED_BY_GO: u32 = 1_375_887_906;
+
+    #[test]
+    fn permissions_under_one_key_come_in_the_order_of_go() {
+        let mut state = 1_u64;
+        let mut draw = |below: usize| {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            u8::try_from(usize::try_from(state >> 33).expect("31 bits") % below).expect("a small one")
+        };
+        let mut said = 0_u32;
+        for _ in 0..400 {
+            let keys = usize::from(1 + draw(20));
+            let mut role = Vec::new();
+            for serial in 0..60_u8 {
+                let (key, range_end) = (Bytes::from(alloc::vec![draw(keys)]), Bytes::from(alloc::vec![serial]));
+                insert(&mut role, Permission { kind: PermissionKind::Read, key, range_end });
+                for permission in &role {
+                    said = said.wrapping_mul(31).wrapping_add(permission.range_end[0].into());
+                }
+            }
+        }
+        assert_eq!(said, ORDERED_BY_GO);
+    }
+}

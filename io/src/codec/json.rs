@@ -1,0 +1,45 @@
+//! JSON in the bytes that Go's encoder would write. Rows of the store and `.snap` files hold it, and etcd's tools compare bytes.
+
+use serde::Serialize;
+
+/// A value as Go writes it: beside what JSON asks for, the five characters are escaped that could end a script or a line. They occur only inside strings.
+///
+/// # Panics
+/// A map's key is no text.
+#[must_use]
+pub fn go_json(value: &(impl Serialize + ?Sized)) -> String {
+    let plain = serde_json::to_string(value).expect("strings, numbers and maps of them are always JSON");
+    let mut escaped = String::with_capacity(plain.len());
+    let mut rest = plain.as_str();
+    // The two line ends of three bytes begin with this one.
+    while let Some(at) = rest.bytes().position(|byte| matches!(byte, b'<' | b'>' | b'&' | 0xe2)) {
+        let (before, found) = rest.split_at(at);
+        escaped.push_str(before);
+        let letter = found.chars().next().expect("something was found");
+        match letter {
+            '<' => escaped.push_str("\\u003c"),
+            '>' => escaped.push_str("\\u003e"),
+            '&' => escaped.push_str("\\u0026"),
+            '\u{2028}' => escaped.push_str("\\u2028"),
+            '\u{2029}' => escaped.push_str("\\u2029"),
+            _ => escaped.push(letter),
+        }
+        rest = &found[letter.len_utf8()..];
+    }
+    escaped.push_str(rest);
+    escaped
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn characters_are_escaped_as_go_escapes_them() {
+        assert_eq!(go_json("\"\\\n\r\t\u{8}\u{c}\u{1}\u{7f}é"), "\"\\\"\\\\\\n\\r\\t\\b\\f\\u0001\u{7f}é\"");
+        assert_eq!(
+            go_json(&["<a>&", "\u{2028}\u{2029}\u{2030}"]),
+            "[\"\\u003ca\\u003e\\u0026\",\"\\u2028\\u2029\u{2030}\"]"
+        );
+    }
+}

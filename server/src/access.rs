@@ -1,0 +1,154 @@
+//! Pages in browsers, as far as they may use the HTTP paths of clients: by the host for which they ask (`--host-whitelist`), and by where they come from (`--cors`).
+//!
+//! gRPC is not concerned: no page can send it.
+
+use std::sync::{Mutex, PoisonError};
+
+use axum::body::Body;
+use axum::http::header::{
+    ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, HOST, HeaderValue, ORIGIN,
+};
+use axum::http::{Request, Response, StatusCode, Version};
+use detcd_io::boot::url::split_host_port;
+use detcd_server::config::Browsers;
+use detcd_server::log::repeats::Repeats;
+
+use crate::http::text;
+use crate::transport::connections::Secured;
+use crate::transport::grpc::has_type_of_grpc;
+
+/// Different hosts of which the log tells in a while.
+const TOLD_MAX: usize = 8;
+
+/// Who may come.
+#[derive(Debug)]
+pub(crate) struct Access {
+    allowed: Browsers,
+    told: Mutex<Repeats<String>>,
+}
+
+/// What a browser is to learn from the answer: the origin whose pages may read it.
+#[derive(Debug)]
+pub(crate) struct Cors(Option<HeaderValue>);
+
+impl Access {
+    pub(crate) fn new(allowed: Browsers) -> Self {
+        Self { allowed, told: Mutex::new(Repeats::new(TOLD_MAX)) }
+    }
+
+    /// Lets a request in, or answers it.
+    pub(crate) fn admit<B>(&self, request: &Request<B>) -> Result<Cors, Box<Response<Body>>> {
+        let is_secured = request.extensions().get::<Secured>().is_some();
+        if request.version() == Version::HTTP_2 && (!is_secured || has_type_of_grpc(request)) {
+            return Ok(Cors(None));
+        }
+        let host = host(request);
+        // By TLS a page gets no further than the certificate.
+        if !is_secured && !allows(&self.allowed.hosts, host) {
+            let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
+            if told.may_tell(host.chars().take(256).collect()) {
+                tracing::warn!(host, "rejecting HTTP request to prevent DNS rebinding attacks");
+            }
+            return Err(Box::new(text(StatusCode::MISDIRECTED_REQUEST, unrecognized(host))));
+        }
+        let origin = request.headers().get(ORIGIN);
+        Ok(Cors(match allows(&self.allowed.origins, "*") {
+            true => Some(HeaderValue::from_static("*")),
+            false => origin.filter(|origin| origin.to_str().is_ok_and(|it| allows(&self.allowed.origins, it))).cloned(),
+        }))
+    }
+}
+
+impl Cors {
+    pub(crate) fn on(self, mut response: Response<Body>) -> Response<Body> {
+        if let Some(origin) = self.0 {
+            let headers = response.headers_mut();
+            let methods = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
+            headers.insert(ACCESS_CONTROL_ALLOW_METHODS, methods);
+            headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+            let allowed = HeaderValue::from_static("accept, content-type, authorization");
+            headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, allowed);
+        }
+        response
+    }
+}
+
+fn allows(list: &[String], what: &str) -> bool {
+    list.iter().any(|allowed| allowed == "*" || allowed == what)
+}
+
+/// The host for which somebody asks, without its port.
+fn host<B>(request: &Request<B>) -> &str {
+    let said = || request.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
+    let host = request.uri().authority().map_or_else(said, |authority| authority.as_str());
+    split_host_port(host).map_or(host, |(host, _port)| host)
+}
+
+/// etcd's words.
+fn unrecognized(host: &str) -> String {
+    format!(
+        "\netcd received your request, but the Host header was unrecognized.\n\n\
+         To fix this, choose one of the following options:\n\
+         - Enable TLS, then any HTTPS request will be allowed.\n\
+         - Add the hostname you want to use to the whitelist in settings.\n  \
+         - e.g. etcd --host-whitelist {host:?}\n\n\
+         This requirement has been added to help prevent \"DNS Rebinding\" attacks (CVE-2018-5702).\n\n"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::header::CONTENT_TYPE;
+
+    use super::*;
+
+    fn access(origins: &[&str], hosts: &[&str]) -> Access {
+        let list = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
+        Access::new(Browsers { origins: list(origins), hosts: list(hosts) })
+    }
+
+    /// The status of a refusal, or the origin that is allowed.
+    fn admitted(access: &Access, host: &str, origin: &str, is_secured: bool) -> String {
+        let mut request = Request::get("/version").header(HOST, host).header(ORIGIN, origin).body(()).unwrap();
+        if is_secured {
+            request.extensions_mut().insert(Secured);
+        }
+        match access.admit(&request) {
+            Ok(Cors(None)) => "none".to_owned(),
+            Ok(Cors(Some(origin))) => origin.to_str().unwrap().to_owned(),
+            Err(refused) => refused.status().as_str().to_owned(),
+        }
+    }
+
+    #[test]
+    fn hosts_are_compared_without_their_ports_and_only_in_the_clear() {
+        let named = access(&["*"], &["localhost", "::1"]);
+        for host in ["localhost", "localhost:2379", "[::1]:2379"] {
+            assert_eq!(admitted(&named, host, "", false), "*", "{host}");
+        }
+        for host in ["127.0.0.1:2379", "evil.example", ""] {
+            assert_eq!(admitted(&named, host, "", false), "421", "{host}");
+            assert_eq!(admitted(&named, host, "", true), "*", "{host}");
+        }
+        let absolute = Request::get("http://evil.example/version").header(HOST, "localhost").body(()).unwrap();
+        assert!(named.admit(&absolute).is_err());
+    }
+
+    #[test]
+    fn origins_are_compared_to_the_letter() {
+        let some = access(&["http://a:80", "http://b:80"], &["*"]);
+        assert_eq!(admitted(&some, "h", "http://b:80", false), "http://b:80");
+        assert_eq!(admitted(&some, "h", "http://b", false), "none");
+        assert_eq!(admitted(&access(&["*"], &["*"]), "h", "http://b", false), "*");
+    }
+
+    #[test]
+    fn grpc_is_not_concerned() {
+        let nobody = access(&[], &[]);
+        let mut request = Request::post("/etcdserverpb.KV/Put").version(Version::HTTP_2).body(()).unwrap();
+        assert!(matches!(nobody.admit(&request), Ok(Cors(None))));
+        request.extensions_mut().insert(Secured);
+        request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc+proto"));
+        assert!(matches!(access(&["*"], &[]).admit(&request), Ok(Cors(None))));
+    }
+}

@@ -1,0 +1,106 @@
+//! What lets clients in: their passwords, and the tokens that they get for them.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use detcd_core::auth::AuthInfo;
+use detcd_core::ids::Index;
+use detcd_core::reply::Rejected;
+use detcd_io::clock::wall_millis;
+use detcd_io::entropy::Entropy;
+use detcd_io::store::tokens;
+
+use super::jwt::Jwt;
+use super::passwords::Passwords;
+use crate::config::Auth;
+
+/// Letters of a simple token, and how many it has before its place in the log.
+const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
+const PREFIX_LETTERS: usize = 16;
+
+/// The kinds of tokens that a member takes.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub enum TokenKind {
+    /// Random ones, which members remember.
+    Simple,
+    /// Signed ones.
+    Jwt(Arc<Jwt>),
+    /// None: nobody gets in with a password.
+    None,
+}
+
+/// Makes tokens and looks at passwords.
+#[derive(Debug)]
+pub struct Authenticator {
+    tokens: TokenKind,
+    passwords: Passwords,
+    dice: Mutex<Entropy>,
+}
+
+impl Authenticator {
+    /// One of this configuration. What it draws tells nobody what `entropy` gives to others.
+    #[must_use]
+    pub fn new(config: &Auth, entropy: &Entropy) -> Self {
+        let passwords = Passwords::new(config.bcrypt_cost, entropy.branch(1));
+        Self { tokens: config.tokens.clone(), passwords, dice: Mutex::new(entropy.branch(2)) }
+    }
+
+    /// The kind of tokens.
+    #[must_use]
+    pub const fn tokens(&self) -> &TokenKind {
+        &self.tokens
+    }
+
+    /// The queue for passwords.
+    #[must_use]
+    pub const fn passwords(&self) -> &Passwords {
+        &self.passwords
+    }
+
+    /// How the next token begins; empty if that does not go through the log.
+    pub(crate) fn token_prefix(&self) -> String {
+        match self.tokens {
+            TokenKind::None | TokenKind::Jwt(_) => String::new(),
+            TokenKind::Simple => {
+                let mut dice = self.dice.lock().expect("a panic ends the process");
+                let mut letter = || {
+                    let place = dice.draw(0, LETTERS.len() as u64 - 1);
+                    char::from(LETTERS[usize::try_from(place).expect("there are few letters")])
+                };
+                (0..PREFIX_LETTERS).map(|_| letter()).collect()
+            }
+        }
+    }
+
+    /// The token that a user gets, whose request was applied at `index`.
+    ///
+    /// # Errors
+    /// This member gives none.
+    pub(crate) fn token(&self, info: &AuthInfo, prefix: &str, index: Index) -> Result<String, Rejected> {
+        match &self.tokens {
+            TokenKind::Simple => Ok(tokens::text(prefix, index)),
+            TokenKind::Jwt(jwt) => jwt.sign(info, Duration::from_millis(wall_millis())).ok_or(Rejected::VerifyOnly),
+            TokenKind::None => Err(Rejected::AuthFailed),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn simple_tokens_look_like_etcds() {
+        let config = |tokens| Auth { tokens, token_ttl: Duration::ZERO, bcrypt_cost: 4 };
+        let simple = Authenticator::new(&config(TokenKind::Simple), &Entropy::seeded(1));
+        let prefix = simple.token_prefix();
+        assert!(prefix.len() == 16 && prefix.bytes().all(|letter| letter.is_ascii_alphabetic()), "{prefix}");
+        assert_ne!(simple.token_prefix(), prefix);
+        assert_eq!(simple.token(&AuthInfo::default(), &prefix, Index(8)), Ok(format!("{prefix}.7")));
+        let none = Authenticator::new(&config(TokenKind::None), &Entropy::seeded(1));
+        assert_eq!(
+            (none.token_prefix().as_str(), none.token(&AuthInfo::default(), "", Index(8))),
+            ("", Err(Rejected::AuthFailed))
+        );
+    }
+}

@@ -1,0 +1,358 @@
+//! JSON Web Tokens: members know a user by a signature, and remember nothing.
+//!
+//! The methods, claims and options are etcd's, so that members of both kinds take each other's tokens. Invariant: a token counts only if it is signed by the one method that this member was
+//! given a key for, whatever it says of itself.
+
+use std::fmt::{self, Debug, Display, Formatter};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
+use detcd_core::auth::AuthInfo;
+use ring::hmac;
+use ring::rand::SystemRandom;
+use ring::signature::{self as signatures, Ed25519KeyPair, KeyPair as _, RsaEncoding, RsaKeyPair, RsaParameters};
+use rustls_pki_types::pem::PemObject as _;
+use rustls_pki_types::{PrivateKeyDer, SubjectPublicKeyInfoDer};
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+
+/// Why there are no keys.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
+pub enum KeyError {
+    /// There is no such method.
+    #[error("auth: invalid auth signature method")]
+    Method,
+    /// No file was named, or an empty one.
+    #[error("auth: missing key data")]
+    Missing,
+    /// They are no pair.
+    #[error("auth: public and private keys don't match")]
+    Mismatch,
+    /// `priv-key` has no key that can be read, or none for this method.
+    #[error("auth: priv-key holds no private key for this sign-method (PEM, not encrypted; RSA from 2048 bits on)")]
+    Private,
+    /// The same of `pub-key`.
+    #[error("auth: pub-key holds no public key for this sign-method (PEM, BEGIN PUBLIC KEY)")]
+    Public,
+}
+
+type Sign = Box<dyn Fn(&[u8]) -> Option<Vec<u8>> + Send + Sync>;
+type Verify = Box<dyn Fn(&[u8], &[u8]) -> bool + Send + Sync>;
+
+/// Signs and verifies; without a private key it only verifies.
+struct Keys {
+    sign: Option<Sign>,
+    verify: Verify,
+}
+
+/// Makes and reads tokens.
+pub struct Jwt {
+    method: String,
+    ttl: Duration,
+    keys: Keys,
+    /// Tells keys apart.
+    digest: [u8; 32],
+}
+
+impl Debug for Jwt {
+    /// Without the keys.
+    fn fmt(&self, out: &mut Formatter<'_>) -> fmt::Result {
+        out.debug_struct("Jwt").field("method", &self.method).field("ttl", &self.ttl).finish_non_exhaustive()
+    }
+}
+
+impl PartialEq for Jwt {
+    fn eq(&self, other: &Self) -> bool {
+        (&self.method, self.ttl, self.digest) == (&other.method, other.ttl, other.digest)
+    }
+}
+
+impl Eq for Jwt {}
+
+impl Jwt {
+    /// Tokens of a method, with the contents of the key files; what was not given is empty.
+    ///
+    /// # Errors
+    /// [`KeyError`].
+    pub fn new(method: &str, ttl: Duration, (public, private): (&[u8], &[u8])) -> Result<Self, KeyError> {
+        let keys = keys(method, public, private)?;
+        let mut digest = Sha256::new();
+        for part in [public, private] {
+            digest.update((part.len() as u64).to_le_bytes());
+            digest.update(part);
+        }
+        Ok(Self { method: method.to_owned(), ttl, keys, digest: digest.finalize().into() })
+    }
+
+    /// A token for a user, if this member has a key to sign with.
+    #[must_use]
+    pub fn sign(&self, info: &AuthInfo, now: Duration) -> Option<String> {
+        let sign = self.keys.sign.as_ref()?;
+        let ends = (now + self.ttl).as_secs();
+        let header = json!({ "alg": self.method, "typ": "JWT" });
+        let claims = json!({ "exp": ends, "revision": info.revision, "username": info.username });
+        let said = format!("{}.{}", encoded(&header), encoded(&claims));
+        let signature = sign(said.as_bytes())?;
+        Some(format!("{said}.{}", BASE64.encode(signature)))
+    }
+
+    /// Whose token this is, and the revision of users and roles at which they got it.
+    #[must_use]
+    pub fn read(&self, token: &str, now: Duration) -> Option<AuthInfo> {
+        let (said, signature) = token.rsplit_once('.')?;
+        let (header, claims) = said.split_once('.')?;
+        if decoded(header)?.get("alg")?.as_str() != Some(self.method.as_str()) {
+            return None;
+        }
+        if !(self.keys.verify)(said.as_bytes(), &BASE64.decode(signature).ok()?) {
+            return None;
+        }
+        let claims = decoded(claims)?;
+        let now = now.as_secs_f64();
+        // Either may be left out, but must be a number.
+        let ends = claims.get("exp").map_or(Some(f64::INFINITY), Value::as_f64)?;
+        let begins = claims.get("nbf").map_or(Some(0.0), Value::as_f64)?;
+        if ends <= now || now < begins {
+            return None;
+        }
+        let revision = claims.get("revision")?.as_f64()?;
+        // Beyond 2^53 there is none, and below zero it is zero.
+        Some(AuthInfo { username: claims.get("username")?.as_str()?.to_owned(), revision: revision as u64 })
+    }
+}
+
+fn encoded(value: &impl Display) -> String {
+    BASE64.encode(value.to_string())
+}
+
+fn decoded(part: &str) -> Option<Value> {
+    serde_json::from_slice(&BASE64.decode(part).ok()?).ok()
+}
+
+fn keys(method: &str, public: &[u8], private: &[u8]) -> Result<Keys, KeyError> {
+    match method {
+        "HS256" => secret(hmac::HMAC_SHA256, private),
+        "HS384" => secret(hmac::HMAC_SHA384, private),
+        "HS512" => secret(hmac::HMAC_SHA512, private),
+        "RS256" => rsa(&signatures::RSA_PKCS1_SHA256, &signatures::RSA_PKCS1_2048_8192_SHA256, public, private),
+        "RS384" => rsa(&signatures::RSA_PKCS1_SHA384, &signatures::RSA_PKCS1_2048_8192_SHA384, public, private),
+        "RS512" => rsa(&signatures::RSA_PKCS1_SHA512, &signatures::RSA_PKCS1_2048_8192_SHA512, public, private),
+        "PS256" => rsa(&signatures::RSA_PSS_SHA256, &signatures::RSA_PSS_2048_8192_SHA256, public, private),
+        "PS384" => rsa(&signatures::RSA_PSS_SHA384, &signatures::RSA_PSS_2048_8192_SHA384, public, private),
+        "PS512" => rsa(&signatures::RSA_PSS_SHA512, &signatures::RSA_PSS_2048_8192_SHA512, public, private),
+        "ES256" => p256(public, private),
+        "ES384" => p384(public, private),
+        "ES512" => p521(public, private),
+        "EdDSA" => ed25519(public, private),
+        _ => Err(KeyError::Method),
+    }
+}
+
+fn secret(algorithm: hmac::Algorithm, secret: &[u8]) -> Result<Keys, KeyError> {
+    if secret.is_empty() {
+        return Err(KeyError::Missing);
+    }
+    let key = hmac::Key::new(algorithm, secret);
+    let signing = key.clone();
+    Ok(Keys {
+        sign: Some(Box::new(move |said| Some(hmac::sign(&signing, said).as_ref().to_vec()))),
+        verify: Box::new(move |said, signature| hmac::verify(&key, said, signature).is_ok()),
+    })
+}
+
+/// The private key in a file, if one was given.
+fn private_key<K>(pem: &[u8], read: impl FnOnce(&PrivateKeyDer<'_>) -> Option<K>) -> Result<Option<K>, KeyError> {
+    if pem.is_empty() {
+        return Ok(None);
+    }
+    let key = PrivateKeyDer::from_pem_slice(pem).map_err(|_| KeyError::Private)?;
+    read(&key).ok_or(KeyError::Private).map(Some)
+}
+
+/// The bits of the public key in a file, if one was given: a point, or the numbers of RSA.
+fn public_key(pem: &[u8]) -> Result<Option<Vec<u8>>, KeyError> {
+    if pem.is_empty() {
+        return Ok(None);
+    }
+    let key = SubjectPublicKeyInfoDer::from_pem_slice(pem).map_err(|_| KeyError::Public)?;
+    let info = p256::pkcs8::spki::SubjectPublicKeyInfoRef::try_from(key.as_ref()).map_err(|_| KeyError::Public)?;
+    Ok(Some(info.subject_public_key.raw_bytes().to_vec()))
+}
+
+/// The public key to verify with: the private one's, which the given one must be, too.
+fn matching(own: Option<Vec<u8>>, given: Option<Vec<u8>>) -> Result<Vec<u8>, KeyError> {
+    match (own, given) {
+        (None, None) => Err(KeyError::Missing),
+        (Some(own), Some(given)) if own != given => Err(KeyError::Mismatch),
+        (Some(own), _) => Ok(own),
+        (None, Some(given)) => Ok(given),
+    }
+}
+
+fn rsa(
+    encoding: &'static dyn RsaEncoding,
+    parameters: &'static RsaParameters,
+    public: &[u8],
+    private: &[u8],
+) -> Result<Keys, KeyError> {
+    let pair = private_key(private, |key| match key {
+        PrivateKeyDer::Pkcs1(der) => RsaKeyPair::from_der(der.secret_pkcs1_der()).ok(),
+        PrivateKeyDer::Pkcs8(der) => RsaKeyPair::from_pkcs8(der.secret_pkcs8_der()).ok(),
+        _ => None,
+    })?;
+    let own = pair.as_ref().map(|pair| pair.public_key().as_ref().to_vec());
+    let key = signatures::UnparsedPublicKey::new(parameters, matching(own, public_key(public)?)?);
+    let sign = pair.map(|pair| -> Sign {
+        Box::new(move |said| {
+            let mut signature = vec![0; pair.public().modulus_len()];
+            pair.sign(encoding, &SystemRandom::new(), said, &mut signature).ok()?;
+            Some(signature)
+        })
+    });
+    Ok(Keys { sign, verify: Box::new(move |said, signature| key.verify(said, signature).is_ok()) })
+}
+
+fn ed25519(public: &[u8], private: &[u8]) -> Result<Keys, KeyError> {
+    let pair = private_key(private, |key| match key {
+        PrivateKeyDer::Pkcs8(der) => Ed25519KeyPair::from_pkcs8_maybe_unchecked(der.secret_pkcs8_der()).ok(),
+        _ => None,
+    })?;
+    let own = pair.as_ref().map(|pair| pair.public_key().as_ref().to_vec());
+    let public = matching(own, public_key(public)?)?;
+    if public.len() != signatures::ED25519_PUBLIC_KEY_LEN {
+        return Err(KeyError::Public);
+    }
+    let key = signatures::UnparsedPublicKey::new(&signatures::ED25519, public);
+    let sign = pair.map(|pair| -> Sign { Box::new(move |said| Some(pair.sign(said).as_ref().to_vec())) });
+    Ok(Keys { sign, verify: Box::new(move |said, signature| key.verify(said, signature).is_ok()) })
+}
+
+/// The keys of one curve.
+macro_rules! curve {
+    ($name:ident) => {
+        fn $name(public: &[u8], private: &[u8]) -> Result<Keys, KeyError> {
+            use $name::ecdsa::signature::{Signer as _, Verifier as _};
+            use $name::ecdsa::{Signature, SigningKey, VerifyingKey};
+            use $name::pkcs8::DecodePrivateKey as _;
+
+            let pair = private_key(private, |key| {
+                let secret = match key {
+                    PrivateKeyDer::Sec1(der) => $name::SecretKey::from_sec1_der(der.secret_sec1_der()).ok()?,
+                    PrivateKeyDer::Pkcs8(der) => $name::SecretKey::from_pkcs8_der(der.secret_pkcs8_der()).ok()?,
+                    _ => return None,
+                };
+                SigningKey::from_slice(&secret.to_bytes()).ok()
+            })?;
+            let own = pair.as_ref().map(|pair| VerifyingKey::from(pair).to_encoded_point(false).as_bytes().to_vec());
+            let public = matching(own, public_key(public)?)?;
+            let key = VerifyingKey::from_sec1_bytes(&public).map_err(|_| KeyError::Public)?;
+            let sign = pair.map(|pair| -> Sign {
+                Box::new(move |said| {
+                    let signature: Signature = pair.try_sign(said).ok()?;
+                    Some(signature.to_bytes().to_vec())
+                })
+            });
+            let verify = move |said: &[u8], signature: &[u8]| {
+                Signature::from_slice(signature).is_ok_and(|signature| key.verify(said, &signature).is_ok())
+            };
+            Ok(Keys { sign, verify: Box::new(verify) })
+        }
+    };
+}
+
+curve!(p256);
+curve!(p384);
+curve!(p521);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: Duration = Duration::from_secs(1_000_000);
+
+    /// A key file, made by openssl.
+    fn file(name: &str) -> Vec<u8> {
+        std::fs::read(format!("{}/tests/jwt/{name}.pem", env!("CARGO_MANIFEST_DIR"))).expect("it is there")
+    }
+
+    fn info() -> AuthInfo {
+        AuthInfo { username: "u".to_owned(), revision: 7 }
+    }
+
+    fn jwt(method: &str, public: &[u8], private: &[u8]) -> Result<Jwt, KeyError> {
+        Jwt::new(method, Duration::from_mins(5), (public, private))
+    }
+
+    /// For each method: the names of its keys, and a token that etcd 3.7.4 signed with them.
+    #[test]
+    fn tokens_of_every_method_are_made_and_read() {
+        let foreign = include_str!("../../tests/jwt/tokens.txt");
+        for (method, key) in [
+            ("HS256", "secret"),
+            ("HS384", "secret"),
+            ("HS512", "secret"),
+            ("RS256", "rsa"),
+            ("RS384", "rsa"),
+            ("RS512", "rsa-pkcs1"),
+            ("PS256", "rsa"),
+            ("PS384", "rsa"),
+            ("PS512", "rsa"),
+            ("ES256", "p256"),
+            ("ES384", "p384"),
+            ("ES512", "p521"),
+            ("EdDSA", "ed25519"),
+        ] {
+            let private = file(key);
+            let signing = jwt(method, b"", &private).expect(method);
+            let token = signing.sign(&info(), NOW).expect(method);
+            let mut readers = vec![jwt(method, b"", &private).expect(method)];
+            if key != "secret" {
+                let public = file(&format!("{}-public", key.trim_end_matches("-pkcs1")));
+                assert!(jwt(method, &public, &private).is_ok(), "{method}: they are a pair");
+                let verifying = jwt(method, &public, b"").expect(method);
+                assert_eq!(verifying.sign(&info(), NOW), None, "{method}");
+                readers.push(verifying);
+            }
+            let line = foreign.lines().find_map(|line| line.strip_prefix(&format!("{method} ")));
+            for reader in readers {
+                assert_eq!(reader.read(&token, NOW), Some(info()), "{method}");
+                assert_eq!(reader.read(&token, NOW + Duration::from_mins(5)), None, "{method}: it is over");
+                let signed = token.rsplit_once('.').expect("three parts").0;
+                assert_eq!(reader.read(&format!("{signed}."), NOW), None, "{method}: without a signature");
+                let other = token.replacen("eyJ", "eyK", 2);
+                assert_eq!(reader.read(&other, NOW), None, "{method}: another text");
+                let root = AuthInfo { username: "root".to_owned(), revision: 6 };
+                let foreign = line.expect("etcd knows the method");
+                assert!(reader.read(foreign, NOW).is_some_and(|info| info.username == root.username), "{method}");
+            }
+        }
+    }
+
+    #[test]
+    fn keys_that_do_not_fit_are_refused() {
+        let refused = |method, public: &[u8], private: &[u8]| jwt(method, public, private).err();
+        let (rsa, other, point) = (file("rsa"), file("p256-public"), file("p256"));
+        assert_eq!(refused("none", b"", b"x"), Some(KeyError::Method));
+        assert_eq!(refused("HS256", b"", b""), Some(KeyError::Missing));
+        assert_eq!(refused("RS256", b"", b""), Some(KeyError::Missing));
+        assert_eq!(refused("RS256", b"", b"x"), Some(KeyError::Private));
+        assert_eq!(refused("RS256", b"x", b""), Some(KeyError::Public));
+        assert_eq!(refused("RS256", b"", &point), Some(KeyError::Private));
+        assert_eq!(refused("ES384", b"", &point), Some(KeyError::Private));
+        assert_eq!(refused("RS256", &other, &rsa), Some(KeyError::Mismatch));
+        assert_eq!(refused("ES384", &other, b""), Some(KeyError::Public));
+    }
+
+    /// A public key is no secret: whoever signs with it as if it were one must not get in.
+    #[test]
+    fn a_token_does_not_choose_its_method() {
+        let public = file("rsa-public");
+        let forged = jwt("HS256", b"", &public).expect("any bytes are a secret").sign(&info(), NOW).expect("signed");
+        let reader = jwt("RS256", &public, b"").expect("a key");
+        assert_eq!(reader.read(&forged, NOW), None);
+        let none =
+            format!("{}.{}.", encoded(&json!({"alg": "none"})), encoded(&json!({"username": "root", "revision": 1})));
+        assert_eq!(reader.read(&none, NOW), None);
+    }
+}

@@ -1,0 +1,333 @@
+//! Passwords: made into hashes, and compared with them.
+//!
+//! Either costs tens of milliseconds of a processor, on purpose. So it is done by workers of its own, of which the binary runs a few on threads that give way to others, and never by whoever
+//! serves requests. Users take turns: a storm of wrong passwords for one delays only that one. What a password was found to be is remembered, so that a fleet that comes back at once gets in at
+//! once, and one with an old password costs nothing. Invariant: no password is kept, logged, or written anywhere; what is remembered is a digest under a key that dies with the process.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt::{self, Debug, Formatter};
+use std::future::Future;
+use std::ops::Bound::{Excluded, Unbounded};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use bytes::Bytes;
+use detcd_io::entropy::Entropy;
+use detcd_io::limits::{PASSWORD_VERDICTS_MAX, PASSWORDS_WAITING_MAX};
+use sha2::{Digest as _, Sha256};
+use tokio::sync::{Notify, oneshot};
+
+/// Bytes beyond which bcrypt does not look.
+const BYTES_MAX: usize = 72;
+
+/// Why a password was neither hashed nor compared.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum PasswordError {
+    /// It is longer than bcrypt looks.
+    TooLong,
+    /// Too many wait, or the member is stopping.
+    Busy,
+}
+
+/// Whoever needs a password worked on comes here. Clones share the queue.
+#[derive(Clone)]
+pub struct Passwords {
+    shared: Arc<Shared>,
+}
+
+impl Debug for Passwords {
+    /// Without what waits.
+    fn fmt(&self, out: &mut Formatter<'_>) -> fmt::Result {
+        out.debug_struct("Passwords").field("cost", &self.shared.cost).finish_non_exhaustive()
+    }
+}
+
+struct Shared {
+    state: Mutex<State>,
+    bell: Notify,
+    cost: u32,
+    /// Goes into each digest.
+    key: [u8; 32],
+}
+
+struct State {
+    jobs: Jobs,
+    verdicts: Verdicts,
+    dice: Entropy,
+}
+
+/// What waits, by user. Each in turn gets one.
+#[derive(Default)]
+struct Jobs {
+    by_user: BTreeMap<String, VecDeque<Job>>,
+    count: usize,
+    last: String,
+}
+
+struct Job {
+    password: String,
+    work: Work,
+}
+
+enum Work {
+    Hash { salt: [u8; 16], answer: oneshot::Sender<String> },
+    Compare { hash: Bytes, digest: Digest, answer: oneshot::Sender<bool> },
+}
+
+type Digest = [u8; 32];
+
+/// What comparisons came to: the younger half and the older one, which goes when the younger is full.
+#[derive(Default)]
+struct Verdicts {
+    young: BTreeMap<Digest, bool>,
+    old: BTreeMap<Digest, bool>,
+}
+
+impl Verdicts {
+    fn get(&mut self, digest: &Digest) -> Option<bool> {
+        if let Some(verdict) = self.young.get(digest) {
+            return Some(*verdict);
+        }
+        let verdict = self.old.remove(digest)?;
+        self.add(*digest, verdict);
+        Some(verdict)
+    }
+
+    fn add(&mut self, digest: Digest, verdict: bool) {
+        if PASSWORD_VERDICTS_MAX / 2 <= self.young.len() {
+            self.old = std::mem::take(&mut self.young);
+        }
+        self.young.insert(digest, verdict);
+    }
+}
+
+impl Jobs {
+    fn push(&mut self, user: &str, job: Job) -> Result<(), PasswordError> {
+        if PASSWORDS_WAITING_MAX <= self.count {
+            self.forget_those_who_left();
+        }
+        if PASSWORDS_WAITING_MAX <= self.count {
+            return Err(PasswordError::Busy);
+        }
+        self.count += 1;
+        self.by_user.entry(user.to_owned()).or_default().push_back(job);
+        Ok(())
+    }
+
+    fn pop(&mut self) -> Option<Job> {
+        let after = self.by_user.range::<str, _>((Excluded(self.last.as_str()), Unbounded)).next();
+        let user = after.or_else(|| self.by_user.first_key_value()).map(|(user, _)| user.clone())?;
+        let waiting = self.by_user.get_mut(&user)?;
+        let job = waiting.pop_front();
+        if waiting.is_empty() {
+            self.by_user.remove(&user);
+        }
+        self.count -= usize::from(job.is_some());
+        self.last = user;
+        job
+    }
+
+    fn forget_those_who_left(&mut self) {
+        for waiting in self.by_user.values_mut() {
+            waiting.retain(|job| !job.is_given_up());
+        }
+        self.by_user.retain(|_, waiting| !waiting.is_empty());
+        self.count = self.by_user.values().map(VecDeque::len).sum();
+    }
+}
+
+impl Job {
+    fn is_given_up(&self) -> bool {
+        match &self.work {
+            Work::Hash { answer, .. } => answer.is_closed(),
+            Work::Compare { answer, .. } => answer.is_closed(),
+        }
+    }
+}
+
+impl Passwords {
+    /// A queue for hashes of this cost.
+    #[must_use]
+    pub fn new(cost: u32, mut dice: Entropy) -> Self {
+        let key = dice.bytes();
+        let state = State { jobs: Jobs::default(), verdicts: Verdicts::default(), dice };
+        Self { shared: Arc::new(Shared { state: Mutex::new(state), bell: Notify::new(), cost, key }) }
+    }
+
+    /// The hash of a new password.
+    ///
+    /// # Errors
+    /// [`PasswordError`].
+    pub async fn hash(&self, password: String) -> Result<String, PasswordError> {
+        if BYTES_MAX < password.len() {
+            return Err(PasswordError::TooLong);
+        }
+        let (answer, answered) = oneshot::channel();
+        {
+            let mut state = self.lock();
+            let salt = state.dice.bytes();
+            // Nobody has an empty name.
+            state.jobs.push("", Job { password, work: Work::Hash { salt, answer } })?;
+        }
+        self.shared.bell.notify_one();
+        answered.await.map_err(|_| PasswordError::Busy)
+    }
+
+    /// Whether this is the password of a user who has this hash.
+    ///
+    /// # Errors
+    /// [`PasswordError::Busy`].
+    pub async fn is_right(&self, user: &str, password: String, hash: Bytes) -> Result<bool, PasswordError> {
+        let digest = self.digest(&password, &hash);
+        let (answer, answered) = oneshot::channel();
+        {
+            let mut state = self.lock();
+            if let Some(verdict) = state.verdicts.get(&digest) {
+                return Ok(verdict);
+            }
+            state.jobs.push(user, Job { password, work: Work::Compare { hash, digest, answer } })?;
+        }
+        self.shared.bell.notify_one();
+        answered.await.map_err(|_| PasswordError::Busy)
+    }
+
+    /// Works off what waits, one by one, until `is_over`. It holds its thread up.
+    pub async fn work(self, is_over: impl Future<Output = ()>) {
+        tokio::pin!(is_over);
+        loop {
+            tokio::select! {
+                biased;
+                () = &mut is_over => return,
+                () = std::future::ready(()) => {}
+            }
+            let job = self.lock().jobs.pop();
+            match job {
+                Some(job) if job.is_given_up() => {}
+                Some(job) => self.carry_out(job),
+                None => tokio::select! {
+                    () = &mut is_over => return,
+                    () = self.shared.bell.notified() => {}
+                },
+            }
+        }
+    }
+
+    fn carry_out(&self, Job { password, work }: Job) {
+        // Whoever asked may have left meanwhile.
+        match work {
+            Work::Hash { salt, answer } => {
+                let hash = bcrypt::hash_with_salt(password, self.shared.cost, salt);
+                let hash = hash.expect("the cost was checked").format_for_version(bcrypt::Version::TwoA);
+                let _ = answer.send(hash);
+            }
+            Work::Compare { hash, digest, answer } => {
+                // The same may have been asked many times.
+                let known = self.lock().verdicts.get(&digest);
+                let verdict = known.unwrap_or_else(|| {
+                    let hash = std::str::from_utf8(&hash).unwrap_or_default();
+                    // What is no hash belongs to no password.
+                    let verdict = bcrypt::verify(password, hash).unwrap_or(false);
+                    self.lock().verdicts.add(digest, verdict);
+                    verdict
+                });
+                let _ = answer.send(verdict);
+            }
+        }
+    }
+
+    /// The hash has a salt of its own, so the user need not be named.
+    fn digest(&self, password: &str, hash: &[u8]) -> Digest {
+        let mut digest = Sha256::new_with_prefix(self.shared.key);
+        digest.update((hash.len() as u64).to_le_bytes());
+        digest.update(hash);
+        digest.update(password);
+        digest.finalize().into()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.shared.state.lock().expect("a panic ends the process")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Of `secret`, by the tool of Go's library.
+    const FOREIGN: &[u8] = b"$2a$04$/vOMgSh0rmQZglAbCH.qfubDVdOWPzA2fy9VMquQ10JOgf63p5S2a";
+
+    fn passwords() -> Passwords {
+        Passwords::new(4, Entropy::seeded(1))
+    }
+
+    fn job(password: &str) -> (Job, oneshot::Receiver<bool>) {
+        let (answer, answered) = oneshot::channel();
+        let work = Work::Compare { hash: Bytes::new(), digest: [0; 32], answer };
+        (Job { password: password.to_owned(), work }, answered)
+    }
+
+    #[tokio::test]
+    async fn passwords_are_known_by_their_hashes() {
+        let passwords = passwords();
+        let (stop, stopped) = oneshot::channel::<()>();
+        let working = tokio::spawn(passwords.clone().work(async { drop(stopped.await) }));
+        let hash = passwords.hash("secret".to_owned()).await.expect("a hash");
+        assert!(hash.starts_with("$2a$04$") && hash.len() == 60, "{hash}");
+        assert_ne!(passwords.hash("secret".to_owned()).await.expect("a hash"), hash, "each has a salt of its own");
+        for hash in [Bytes::from(hash), Bytes::from_static(FOREIGN)] {
+            // The second time it is remembered.
+            for _ in 0..2 {
+                assert_eq!(passwords.is_right("u", "secret".to_owned(), hash.clone()).await, Ok(true));
+                assert_eq!(passwords.is_right("u", "Secret".to_owned(), hash.clone()).await, Ok(false));
+            }
+        }
+        assert_eq!(passwords.is_right("u", String::new(), Bytes::new()).await, Ok(false));
+        assert_eq!(passwords.hash("x".repeat(73)).await, Err(PasswordError::TooLong));
+        drop(stop);
+        working.await.expect("it ends when it is told to");
+    }
+
+    #[test]
+    fn users_take_turns() {
+        let mut jobs = Jobs::default();
+        let mut answers = Vec::new();
+        for (user, password) in [("a", "1"), ("a", "2"), ("a", "3"), ("b", "4"), ("c", "5")] {
+            let (job, answered) = job(password);
+            jobs.push(user, job).expect("there is room");
+            answers.push(answered);
+        }
+        let order: Vec<String> = std::iter::from_fn(|| jobs.pop()).map(|job| job.password).collect();
+        assert_eq!(order, ["1", "4", "5", "2", "3"]);
+        assert_eq!((jobs.count, jobs.by_user.len()), (0, 0));
+    }
+
+    #[test]
+    fn who_has_left_makes_room_when_too_many_wait() {
+        let mut jobs = Jobs::default();
+        let mut answers = VecDeque::new();
+        for _ in 0..PASSWORDS_WAITING_MAX {
+            let (job, answered) = job("");
+            jobs.push("u", job).expect("there is room");
+            answers.push_back(answered);
+        }
+        assert_eq!(jobs.push("v", job("").0), Err(PasswordError::Busy));
+        answers.pop_front();
+        let (job, _answered) = job("");
+        assert_eq!(jobs.push("v", job), Ok(()));
+    }
+
+    #[test]
+    fn verdicts_are_bounded_and_those_that_are_asked_for_stay() {
+        let mut verdicts = Verdicts::default();
+        let digest = |number: usize| {
+            let mut digest = [0; 32];
+            digest[..8].copy_from_slice(&number.to_le_bytes());
+            digest
+        };
+        for number in 0..2 * PASSWORD_VERDICTS_MAX {
+            verdicts.add(digest(number), number % 2 == 0);
+            assert_eq!(verdicts.get(&digest(0)), Some(true));
+            assert!(verdicts.young.len() + verdicts.old.len() <= PASSWORD_VERDICTS_MAX);
+        }
+        assert_eq!(verdicts.get(&digest(1)), None);
+    }
+}

@@ -1,0 +1,81 @@
+//! What feature gates, and the flags that belong to them, come to.
+//!
+//! Invariant: a gate does what it does in etcd, or is refused by name with the reason.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use detcd_io::boot::url::Url;
+
+use super::Refused;
+use super::validate::Invalid;
+use crate::flags::gates;
+use crate::flags::settings::Settings;
+use crate::flags::value::format_duration;
+use crate::log::{Line, Severity};
+
+/// What is on.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Features {
+    /// Each gate by its name, for those who watch.
+    pub gates: BTreeMap<&'static str, bool>,
+    /// Whether a member compares its data with the others' before it starts.
+    pub compares_at_start: bool,
+    /// The time between two comparisons of all members' data.
+    pub compares_data: Option<Duration>,
+    /// The time between two comparisons of what members' compactions have counted.
+    pub compares_compactions: Option<Duration>,
+    /// Whether the health service says that clients are not served while the store is defragmented.
+    pub steps_aside_to_defragment: bool,
+    /// Whether leases may still be revoked where other requests are too many.
+    pub revokes_first: bool,
+}
+
+/// Gates that cannot be off, and why.
+const ALWAYS_ON: &[(&str, &str)] = &[
+    ("FastLeaseKeepAlive", "a renewal waits for the log only where its lease is not known yet"),
+    ("TxnModeWriteWithSharedBuffer", "no transaction copies a buffer for its reads"),
+];
+
+/// Takes what was said of gates.
+///
+/// # Errors
+/// A gate that is not offered in this position; a time below zero.
+pub(super) fn build(settings: &Settings) -> Result<Features, Refused> {
+    let gates = gates::resolve(settings.gates());
+    if let Some(&(gate, reason)) = ALWAYS_ON.iter().find(|(gate, _)| !gates[gate]) {
+        return Err(Refused::AlwaysOn { gate, reason });
+    }
+    let time = |flag: &'static str| {
+        let nanos = settings.nanos(flag);
+        let nanos = u64::try_from(nanos).map_err(|_| Invalid::Negative { flag, value: format_duration(nanos) })?;
+        Ok::<_, Refused>(Some(Duration::from_nanos(nanos)).filter(|time| !time.is_zero()))
+    };
+    Ok(Features {
+        compares_at_start: gates["InitialCorruptCheck"],
+        compares_data: time("corrupt-check-time")?,
+        compares_compactions: time("compact-hash-check-time")?.filter(|_| gates["CompactHashCheck"]),
+        steps_aside_to_defragment: gates["StopGRPCServiceOnDefrag"],
+        revokes_first: gates["PriorityRequest"],
+        gates,
+    })
+}
+
+/// From where this member calls others: the first address that it tells them, if the gate `SetMemberLocalAddr` asks for it.
+pub(super) fn local_address(settings: &Settings, advertised: &[Url], lines: &mut Vec<Line>) -> Option<IpAddr> {
+    if !gates::resolve(settings.gates())["SetMemberLocalAddr"] {
+        return None;
+    }
+    let mut addresses = advertised.iter().filter_map(|url| url.host_port()?.0.parse::<IpAddr>().ok());
+    let found = addresses.find(|address| !address.is_loopback() && !address.is_unspecified());
+    lines.push(match found {
+        Some(address) => {
+            Line::new(Severity::Info, "setting member local address").with("LocalAddr", address.to_string())
+        }
+        None => {
+            Line::new(Severity::Warn, "unable to set a member local address due to lack of suitable local addresses")
+        }
+    });
+    found
+}

@@ -1,0 +1,342 @@
+//! TLS as it was asked for: which files, which protocol, and who may connect. The files themselves are read by those who use them.
+//!
+//! Invariant: a flag that protects something protects it, or the start is refused.
+
+use std::path::PathBuf;
+
+use detcd_io::boot::url::Url;
+
+use super::validate::Invalid;
+use crate::flags::settings::Settings;
+use crate::log::{Line, Severity};
+
+/// TLS of both ports.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct Tls {
+    /// Of the port for clients.
+    pub client: PortTls,
+    /// Of the port for other members, and of this member's calls to them.
+    pub peer: PortTls,
+    /// What is spoken on both.
+    pub protocol: Protocol,
+}
+
+/// TLS of one port.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct PortTls {
+    /// What is shown to those who connect.
+    pub certificate: Certificate,
+    /// What is shown where this member connects, if it is something else.
+    pub call_certificate: Option<KeyFiles>,
+    /// Who signs the certificates of others; `None`: those whom the system trusts.
+    pub trusted: Option<PathBuf>,
+    /// Whether everybody who connects needs a certificate.
+    pub asks_for_certificate: bool,
+    /// Whether clients are the users that their certificates name.
+    pub names_users: bool,
+    /// Certificates that are taken no more.
+    pub revoked: Option<PathBuf>,
+    /// Whose certificates are taken.
+    pub allowed: Allowed,
+    /// Whether a certificate must name the address from which it comes.
+    pub compares_address: bool,
+}
+
+/// A certificate and its key.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct KeyFiles {
+    /// The certificate, and those between it and its authority.
+    pub certificate: PathBuf,
+    /// The key.
+    pub key: PathBuf,
+}
+
+/// Where a port's certificate comes from.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub enum Certificate {
+    /// There is none, and no TLS.
+    #[default]
+    None,
+    /// Files.
+    Files(KeyFiles),
+    /// This member makes one for itself, which nobody can verify.
+    Generated {
+        /// Where it is kept.
+        directory: PathBuf,
+        /// The hosts that it names.
+        hosts: Vec<String>,
+        /// How long it lasts.
+        years: u32,
+    },
+}
+
+/// Whose certificates are taken, of all that an authority has signed.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub enum Allowed {
+    /// Everybody's.
+    #[default]
+    Everybody,
+    /// Those with one of these common names.
+    Names(Vec<String>),
+    /// Those for one of these hosts.
+    Hosts(Vec<String>),
+}
+
+/// Versions and ciphers.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Protocol {
+    /// Whether TLS 1.2 is spoken.
+    pub has_tls12: bool,
+    /// Whether TLS 1.3 is spoken.
+    pub has_tls13: bool,
+    /// The ciphers of TLS 1.2, by the names of IANA; `None` for all that there are. TLS 1.3 chooses for itself.
+    pub cipher_suites: Option<Vec<&'static str>>,
+}
+
+impl Default for Protocol {
+    fn default() -> Self {
+        Self { has_tls12: true, has_tls13: true, cipher_suites: None }
+    }
+}
+
+/// The ciphers of TLS 1.2 that are spoken here.
+const CIPHER_SUITES: &[&str] = &[
+    "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256",
+    "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384",
+    "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256",
+    "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
+    "TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384",
+    "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256",
+];
+
+/// Those of TLS 1.3, which etcd takes in the list, too, and which are spoken whatever it says.
+const CIPHER_SUITES_OF_TLS13: &[&str] =
+    &["TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256"];
+
+/// What etcd speaks besides: ciphers with known weaknesses.
+const WEAK_CIPHER_SUITES: &[&str] = &[
+    "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA",
+    "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA256",
+    "TLS_ECDHE_ECDSA_WITH_AES_256_CBC_SHA",
+    "TLS_ECDHE_ECDSA_WITH_RC4_128_SHA",
+    "TLS_ECDHE_RSA_WITH_3DES_EDE_CBC_SHA",
+    "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA",
+    "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA256",
+    "TLS_ECDHE_RSA_WITH_AES_256_CBC_SHA",
+    "TLS_ECDHE_RSA_WITH_RC4_128_SHA",
+    "TLS_RSA_WITH_3DES_EDE_CBC_SHA",
+    "TLS_RSA_WITH_AES_128_CBC_SHA",
+    "TLS_RSA_WITH_AES_128_CBC_SHA256",
+    "TLS_RSA_WITH_AES_128_GCM_SHA256",
+    "TLS_RSA_WITH_AES_256_CBC_SHA",
+    "TLS_RSA_WITH_AES_256_GCM_SHA384",
+    "TLS_RSA_WITH_RC4_128_SHA",
+];
+
+/// The flags of a port have the same names, those of the peer port behind `peer-`.
+struct Flags<'a> {
+    settings: &'a Settings,
+    names: PortFlags,
+}
+
+/// Their names.
+struct PortFlags {
+    certificate: &'static str,
+    key: &'static str,
+    trusted: &'static str,
+    asks: &'static str,
+    revoked: &'static str,
+    generated: &'static str,
+    hosts: &'static str,
+    /// Where they are listened for.
+    listen: &'static [&'static str],
+    /// What others are told.
+    advertise: &'static str,
+    /// The directory of certificates that the member makes.
+    directory: &'static str,
+}
+
+const CLIENT: PortFlags = PortFlags {
+    certificate: "cert-file",
+    key: "key-file",
+    trusted: "trusted-ca-file",
+    asks: "client-cert-auth",
+    revoked: "client-crl-file",
+    generated: "auto-tls",
+    hosts: "client-cert-allowed-hostname",
+    listen: &["listen-client-urls", "listen-client-http-urls"],
+    advertise: "advertise-client-urls",
+    directory: "client",
+};
+
+const PEER: PortFlags = PortFlags {
+    certificate: "peer-cert-file",
+    key: "peer-key-file",
+    trusted: "peer-trusted-ca-file",
+    asks: "peer-client-cert-auth",
+    revoked: "peer-crl-file",
+    generated: "peer-auto-tls",
+    hosts: "peer-cert-allowed-hostname",
+    listen: &["listen-peer-urls"],
+    advertise: "initial-advertise-peer-urls",
+    directory: "peer",
+};
+
+/// What TLS comes to. `data_dir` holds the certificates that the member makes.
+pub(super) fn build(settings: &Settings, data_dir: &std::path::Path) -> Tls {
+    let port = |names| Flags { settings, names }.port(data_dir);
+    let names = settings.texts("peer-cert-allowed-cn");
+    let mut peer = port(PEER);
+    if !names.is_empty() {
+        peer.allowed = Allowed::Names(names.to_vec());
+    }
+    let text = |name| PathBuf::from(settings.text(name));
+    let shown = KeyFiles { certificate: text("peer-client-cert-file"), key: text("peer-client-key-file") };
+    // There are both or neither.
+    peer.call_certificate = Some(shown).filter(|shown| !shown.certificate.as_os_str().is_empty());
+    peer.compares_address = !settings.switch("peer-skip-client-san-verification");
+    let (lowest, highest) = (settings.text("tls-min-version"), settings.text("tls-max-version"));
+    let protocol = Protocol {
+        has_tls12: lowest != "TLS1.3",
+        has_tls13: highest != "TLS1.2",
+        cipher_suites: cipher_suites(settings).map(|(spoken, _)| spoken),
+    };
+    Tls { client: port(CLIENT), peer, protocol }
+}
+
+impl Flags<'_> {
+    fn path(&self, name: &'static str) -> Option<PathBuf> {
+        Some(self.settings.text(name)).filter(|path| !path.is_empty()).map(PathBuf::from)
+    }
+
+    fn certificate(&self, data_dir: &std::path::Path) -> Certificate {
+        if let (Some(certificate), Some(key)) = (self.path(self.names.certificate), self.path(self.names.key)) {
+            return Certificate::Files(KeyFiles { certificate, key });
+        }
+        if !self.settings.switch(self.names.generated) {
+            return Certificate::None;
+        }
+        let names = self.names.listen.iter().chain([&self.names.advertise]);
+        let urls = names.flat_map(|name| self.settings.urls(name));
+        let mut hosts: Vec<String> = urls.filter_map(|url| Some(url.host_port()?.0.to_owned())).collect();
+        hosts.sort_unstable();
+        hosts.dedup();
+        let years = u32::try_from(self.settings.unsigned("self-signed-cert-validity")).unwrap_or(u32::MAX);
+        let directory = data_dir.join("fixtures").join(self.names.directory);
+        Certificate::Generated { directory, hosts, years: years.clamp(1, YEARS_MAX) }
+    }
+
+    fn port(&self, data_dir: &std::path::Path) -> PortTls {
+        let trusted = self.path(self.names.trusted);
+        let hosts = self.settings.texts(self.names.hosts);
+        PortTls {
+            certificate: self.certificate(data_dir),
+            call_certificate: None,
+            // As in etcd, whoever names authorities asks for certificates.
+            asks_for_certificate: trusted.is_some() || self.settings.switch(self.names.asks),
+            names_users: self.settings.switch(self.names.asks),
+            trusted,
+            revoked: self.path(self.names.revoked),
+            allowed: if hosts.is_empty() { Allowed::Everybody } else { Allowed::Hosts(hosts.to_vec()) },
+            compares_address: false,
+        }
+    }
+
+    /// etcd's rules, and one more: what a generated certificate cannot give is not promised.
+    fn check(&self, lines: &mut Vec<Line>) -> Result<(), Invalid> {
+        let names = &self.names;
+        let has_files = self.path(names.certificate).is_some() && self.path(names.key).is_some();
+        if self.settings.switch(names.generated) {
+            if has_files {
+                let line = Line::new(Severity::Warn, "ignoring auto TLS since certs given");
+                lines.push(line.with("flag", names.generated));
+            } else if let Some(flag) = self.protection() {
+                return Err(Invalid::Unverifiable { flag, generated: names.generated });
+            }
+        }
+        let listen = names.listen.iter().flat_map(|name| self.settings.urls(name));
+        for url in listen.filter(|url| !is_secure(url)) {
+            let warn = |text: &str| Line::new(Severity::Warn, text).with("url", url.as_str());
+            if has_files {
+                let text = "scheme is http or unix while key and cert files are present; ignoring key and cert files";
+                lines.push(warn(text));
+            }
+            if self.settings.switch(names.asks) {
+                let text = "scheme is http or unix while client cert auth is enabled; ignoring it for this URL";
+                lines.push(warn(text).with("flag", names.asks));
+            }
+        }
+        Ok(())
+    }
+
+    /// A flag that has others verified.
+    fn protection(&self) -> Option<&'static str> {
+        let PortFlags { trusted, asks, revoked, hosts, .. } = self.names;
+        if self.settings.switch(asks) {
+            return Some(asks);
+        }
+        let has_names =
+            self.names.directory == PEER.directory && !self.settings.texts("peer-cert-allowed-cn").is_empty();
+        let texts = [trusted, revoked].into_iter().find(|name| !self.settings.text(name).is_empty());
+        let hosts = Some(hosts).filter(|name| !self.settings.texts(name).is_empty());
+        texts.or(hosts).or_else(|| has_names.then_some("peer-cert-allowed-cn"))
+    }
+}
+
+/// The longest life of a generated certificate.
+const YEARS_MAX: u32 = 1_000;
+
+/// Whether a URL is served with TLS.
+pub(super) const fn is_secure(url: &Url) -> bool {
+    url.scheme().is_secure()
+}
+
+/// The ciphers of TLS 1.2 that were asked for and are spoken, and those that are not. `None` if nobody asked.
+fn cipher_suites(settings: &Settings) -> Option<(Vec<&'static str>, Vec<&String>)> {
+    let asked = settings.texts("cipher-suites");
+    let find = |name: &String| {
+        let is_it = |known: &&&str| **known == name || known.strip_suffix("_SHA256") == Some(name) && is_legacy(name);
+        CIPHER_SUITES.iter().find(is_it).copied()
+    };
+    let weak = |name: &&String| find(name).is_none() && !CIPHER_SUITES_OF_TLS13.contains(&name.as_str());
+    (!asked.is_empty()).then(|| (asked.iter().filter_map(find).collect(), asked.iter().filter(weak).collect()))
+}
+
+/// Names from before the standard had its own; etcd takes them, too.
+fn is_legacy(name: &str) -> bool {
+    matches!(name, "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305" | "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305")
+}
+
+/// The rules of all of it that etcd has for its start.
+pub(super) fn check(settings: &Settings, lines: &mut Vec<Line>) -> Result<(), Invalid> {
+    if let Some((spoken, others)) = cipher_suites(settings) {
+        if let Some(unknown) = others.iter().find(|name| !WEAK_CIPHER_SUITES.contains(&name.as_str())) {
+            return Err(Invalid::CipherSuite((*unknown).clone()));
+        }
+        if spoken.is_empty() && settings.text("tls-max-version") == "TLS1.2" {
+            return Err(Invalid::NoCipherSuite);
+        }
+        for name in others {
+            let line = Line::new(Severity::Warn, "a cipher suite with known weaknesses is not spoken");
+            lines.push(line.with("cipher-suite", name.as_str()));
+        }
+    }
+    let text = |name| settings.text(name);
+    for (certificate, key) in [("peer-cert-file", "peer-key-file"), ("peer-client-cert-file", "peer-client-key-file")] {
+        if text(certificate).is_empty() != text(key).is_empty() {
+            return Err(Invalid::HalfPair { certificate, key });
+        }
+    }
+    if text("peer-cert-file").is_empty()
+        && !settings.switch("peer-auto-tls")
+        && let Some(url) = settings.urls("listen-peer-urls").iter().find(|url| is_secure(url))
+    {
+        return Err(Invalid::PeerCertificate(url.to_string()));
+    }
+    let (names, hosts) = (settings.texts("peer-cert-allowed-cn"), settings.texts("peer-cert-allowed-hostname"));
+    if !names.is_empty() && !hosts.is_empty() {
+        return Err(Invalid::AllowedTwice { names: names.to_vec(), hosts: hosts.to_vec() });
+    }
+    Flags { settings, names: PEER }.check(lines)?;
+    Flags { settings, names: CLIENT }.check(lines)
+}

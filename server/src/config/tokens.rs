@@ -1,0 +1,74 @@
+//! `--auth-token` and what belongs to it: how clients are known while authentication is on.
+//!
+//! The keys of JSON Web Tokens are read here, so that a member without them is refused before anything is touched.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Auth;
+use super::validate::{BCRYPT_COST, BCRYPT_COSTS, Invalid};
+use crate::auth::authenticator::TokenKind;
+use crate::auth::jwt::{Jwt, KeyError};
+use crate::flags::settings::Settings;
+use crate::flags::value::parse_duration;
+use crate::log::{Line, Severity};
+
+/// How long a token lives if nothing is asked for, and a time that is for ever.
+const TTL: Duration = Duration::from_mins(5);
+const TTL_SECONDS_MAX: u64 = 100 * 365 * 86_400;
+
+/// What the flags come to; `open` reads a file.
+pub(super) fn build(
+    settings: &Settings,
+    open: impl Fn(&Path) -> io::Result<Vec<u8>>,
+    lines: &mut Vec<Line>,
+) -> Result<Auth, Invalid> {
+    let text = settings.text("auth-token");
+    let (kind, options) = text.split_once(',').unwrap_or((text, ""));
+    let tokens = match kind {
+        "" => TokenKind::None,
+        "jwt" => TokenKind::Jwt(Arc::new(jwt(options, open, lines)?)),
+        _ => TokenKind::Simple,
+    };
+    let token_ttl = match settings.unsigned("auth-token-ttl") {
+        0 => TTL,
+        seconds => Duration::from_secs(seconds.min(TTL_SECONDS_MAX)),
+    };
+    // Any other cost was warned about.
+    let cost = u32::try_from(settings.unsigned("bcrypt-cost")).ok().filter(|cost| BCRYPT_COSTS.contains(cost));
+    Ok(Auth { tokens, token_ttl, bcrypt_cost: cost.unwrap_or(BCRYPT_COST) })
+}
+
+fn jwt(options: &str, open: impl Fn(&Path) -> io::Result<Vec<u8>>, lines: &mut Vec<Line>) -> Result<Jwt, Invalid> {
+    let (mut method, mut ttl, mut public, mut private) = ("", TTL, Vec::new(), Vec::new());
+    let mut unknown = Vec::new();
+    for (name, value) in options.split(',').filter_map(|option| option.split_once('=')) {
+        let read = || open(Path::new(value)).map_err(|error| format!("{value}: {error}"));
+        match name {
+            "sign-method" => method = value,
+            // As if they were not there.
+            "ttl" | "pub-key" | "priv-key" if value.is_empty() => {}
+            "ttl" => {
+                let nanos = parse_duration(value).map_err(|cause| unusable(name, cause, lines))?;
+                ttl = Duration::from_nanos(u64::try_from(nanos).unwrap_or(0));
+            }
+            "pub-key" => public = read().map_err(|cause| unusable(name, cause, lines))?,
+            "priv-key" => private = read().map_err(|cause| unusable(name, cause, lines))?,
+            _ => unknown.push(name),
+        }
+    }
+    if !unknown.is_empty() {
+        lines.push(Line::new(Severity::Warn, "unknown JWT options").with("keys", unknown.join(",")));
+    }
+    Jwt::new(method, ttl, (&public, &private)).map_err(|why| match why {
+        KeyError::Method => unusable("sign-method", why.to_string(), lines),
+        _ => Invalid::AuthKeys(why),
+    })
+}
+
+fn unusable(option: &str, cause: String, lines: &mut Vec<Line>) -> Invalid {
+    lines.push(Line::new(Severity::Error, "problem loading JWT options").with("option", option).with("error", cause));
+    Invalid::AuthToken
+}

@@ -1,0 +1,106 @@
+//! Hashes of keys: the own one, and those that others tell.
+
+use std::time::Duration;
+
+use detcd_core::ids::MemberId;
+use detcd_core::reply::Rejected;
+use detcd_io::fault::Fault;
+use detcd_io::limits;
+use detcd_io::store::Store;
+use detcd_io::store::backend::Backend;
+use detcd_io::store::hash::{HashKeys, Hashed, KeysHash};
+
+use super::verdict::Seen;
+use crate::cluster::forward::{ForwardError, HashTold};
+use crate::context::ServerContext;
+
+/// Why there is no hash.
+#[derive(Debug)]
+pub enum NotHashed {
+    /// The revision is not there.
+    Rejected(Rejected),
+    /// The machine failed.
+    Fault(Fault),
+}
+
+/// Hashes the keys as they are at a revision, zero for now, and lets others have their turns meanwhile.
+///
+/// # Errors
+/// See [`NotHashed`].
+pub async fn hash_keys<B: Backend>(store: &Store<B>, asked: i64) -> Result<KeysHash, NotHashed> {
+    hash(|| HashKeys::new(store, asked).map_err(NotHashed::Rejected)).await
+}
+
+async fn hash<B: Backend>(begin: impl Fn() -> Result<HashKeys<B>, NotHashed>) -> Result<KeysHash, NotHashed> {
+    let mut hashing = begin()?;
+    loop {
+        match hashing.advance(limits::READ_KEYS_PER_TURN).map_err(NotHashed::Fault)? {
+            Hashed::Done(hashed) => return Ok(hashed),
+            Hashed::More => tokio::task::yield_now().await,
+            Hashed::Overtaken => hashing = begin()?,
+        }
+    }
+}
+
+/// The own hash at a revision, which may be the one that a compaction took there. `None`: the revision is gone, or the machine failed, which ends the member.
+pub(super) async fn own<B: Backend>(member: &ServerContext<B>, revision: i64) -> Option<KeysHash> {
+    if let Some(taken) = member.store().compaction_hash(revision) {
+        return Some(taken);
+    }
+    known(member, hash_keys(member.store(), revision).await)
+}
+
+/// The hash that a compaction would take where `of` was taken. In a store without live keys it is another one, and others may tell it.
+pub(super) async fn as_compaction<B: Backend>(member: &ServerContext<B>, of: &KeysHash) -> Option<KeysHash> {
+    let begin = || HashKeys::of_compaction(member.store(), of.revision, of.compacted).map_err(NotHashed::Fault);
+    known(member, hash(begin).await)
+}
+
+fn known<B: Backend>(member: &ServerContext<B>, hashed: Result<KeysHash, NotHashed>) -> Option<KeysHash> {
+    match hashed {
+        Ok(hash) => Some(hash),
+        Err(NotHashed::Rejected(_)) => None,
+        Err(NotHashed::Fault(fault)) => {
+            drop(member.fail(fault));
+            None
+        }
+    }
+}
+
+/// What all other members hold at a revision. Who does not tell it in time is left out, and named in the log.
+pub(super) async fn others<B: Backend>(
+    member: &ServerContext<B>,
+    revision: i64,
+    patience: Duration,
+) -> Vec<(MemberId, HashTold)> {
+    let mut asked = Vec::new();
+    let own = member.identity().member;
+    for other in member.store().membership().iter().filter(|other| other.id != own) {
+        let asking = member.forward().hash_keys(other.peer_urls.clone(), member.identity().cluster, revision);
+        // Tasks of their own: all are asked at once.
+        asked.push((other.id, tokio::spawn(tokio::time::timeout(patience, asking))));
+    }
+    let mut told = Vec::new();
+    for (id, answer) in asked {
+        let cause = match answer.await.expect("a panic ends the process") {
+            Ok(Ok(hash)) => {
+                told.push((id, hash));
+                continue;
+            }
+            Ok(Err(ForwardError::NotHashed(cause))) => cause,
+            Ok(Err(ForwardError::Again | ForwardError::NotPromoted(_))) | Err(_) => "it does not answer",
+        };
+        tracing::warn!(member = %id, revision, cause, "a member's data cannot be compared");
+    }
+    told
+}
+
+/// The own hash, for the verdict.
+pub(super) const fn seen_here(member: MemberId, hash: &KeysHash) -> Seen {
+    Seen { member, hash: hash.hash, compacted: hash.compacted, is_ahead: false }
+}
+
+/// Another one's.
+pub(super) const fn seen_there(member: MemberId, told: &HashTold, is_ahead: bool) -> Seen {
+    Seen { member, hash: told.hash, compacted: told.compacted, is_ahead }
+}

@@ -1,0 +1,247 @@
+//! The body of an answer: messages of gRPC from the service, JSON for the client, written as the client takes it.
+//!
+//! Bounds: of a message there is in memory what the service gives at once, and a part of it as JSON.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use axum::body::{Body, Bytes, HttpBody};
+use detcd_proto::schema::Method;
+use detcd_server::json::from_proto::{JsonWriter, Malformed};
+use http_body::{Frame, SizeHint};
+use tokio::time::Sleep;
+use tonic::{Code, Status};
+
+use super::requests::PREFIX_BYTES;
+use super::status;
+
+/// Bytes of a message that are translated at once.
+const PART_BYTES: usize = 48 * 1024;
+
+/// What a service answers.
+pub(super) struct Answers {
+    body: Body,
+    method: &'static Method,
+    /// What has come and is not translated.
+    waiting: Bytes,
+    /// What stands before the next message, as far as it is there.
+    prefix: Vec<u8>,
+    /// The message under way.
+    writer: Option<JsonWriter>,
+    /// The first part, which had to be there before anything was said.
+    first: Option<Bytes>,
+    has_ended: bool,
+    patience: Option<Pin<Box<Sleep>>>,
+}
+
+impl Answers {
+    /// The answers in `body`, for a client that waits so long for the last of them.
+    pub(super) fn new(method: &'static Method, body: Body, patience: Option<Duration>) -> Self {
+        Self {
+            body,
+            method,
+            waiting: Bytes::new(),
+            prefix: Vec::with_capacity(PREFIX_BYTES),
+            writer: None,
+            first: None,
+            has_ended: false,
+            patience: patience.map(|patience| Box::pin(tokio::time::sleep(patience))),
+        }
+    }
+
+    /// Waits for the first part, or for an end without one: the answer's status depends on it.
+    ///
+    /// # Errors
+    /// There is an error in place of an answer.
+    pub(super) async fn begin(&mut self) -> Result<(), Status> {
+        self.first = poll_fn(|context| self.poll_part(context)).await.transpose()?;
+        if !self.method.gives_stream && self.writer.is_none() {
+            // All of it is there, so its length can be told.
+            while poll_fn(|context| self.poll_part(context)).await.transpose()?.is_some() {}
+        }
+        Ok(())
+    }
+
+    /// Whether there is nothing at all.
+    pub(super) const fn is_empty(&self) -> bool {
+        self.has_ended && self.first.is_none()
+    }
+
+    fn poll_part(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
+        loop {
+            if !self.waiting.is_empty() {
+                match self.translate() {
+                    Ok(part) if part.is_empty() => continue,
+                    Ok(part) => return Poll::Ready(Some(Ok(part.into()))),
+                    Err(malformed) => return self.end(Some(Status::internal(malformed.to_string()))),
+                }
+            }
+            if self.has_ended {
+                return Poll::Ready(None);
+            }
+            match Pin::new(&mut self.body).poll_frame(context) {
+                Poll::Ready(Some(Ok(frame))) => match frame.into_data() {
+                    Ok(data) => self.waiting = data,
+                    Err(frame) => {
+                        return self.end(frame.trailers_ref().and_then(Status::from_header_map));
+                    }
+                },
+                Poll::Ready(Some(Err(error))) => return self.end(Some(Status::internal(error.to_string()))),
+                Poll::Ready(None) => return self.end(None),
+                Poll::Pending => {
+                    let is_over = self.patience.as_mut().is_some_and(|over| over.as_mut().poll(context).is_ready());
+                    if !is_over {
+                        return Poll::Pending;
+                    }
+                    return self.end(Some(Status::deadline_exceeded("context deadline exceeded")));
+                }
+            }
+        }
+    }
+
+    fn end(&mut self, status: Option<Status>) -> Poll<Option<Result<Bytes, Status>>> {
+        self.has_ended = true;
+        self.waiting = Bytes::new();
+        Poll::Ready(status.filter(|status| status.code() != Code::Ok).map(Err))
+    }
+
+    /// Translates a part of what waits.
+    fn translate(&mut self) -> Result<Vec<u8>, Malformed> {
+        let (mut out, mut left) = (Vec::new(), PART_BYTES);
+        while !self.waiting.is_empty() && left > 0 {
+            if let Some(writer) = &mut self.writer {
+                let part = self.waiting.split_to(left.min(self.waiting.len()).min(writer.left()));
+                writer.write(&part, &mut out)?;
+                left -= part.len();
+            } else {
+                let missing = PREFIX_BYTES - self.prefix.len();
+                let part = self.waiting.split_to(missing.min(self.waiting.len()));
+                self.prefix.extend_from_slice(&part);
+                let [_, a, b, c, d] = self.prefix[..] else { break };
+                self.prefix.clear();
+                if self.method.gives_stream {
+                    out.extend_from_slice(b"{\"result\":");
+                }
+                let length = u32::from_be_bytes([a, b, c, d]) as usize;
+                self.writer = Some(JsonWriter::new(self.method.output, length, &mut out));
+            }
+            if self.writer.as_ref().is_some_and(|writer| writer.left() == 0) {
+                self.writer = None;
+                if self.method.gives_stream {
+                    out.extend_from_slice(b"}\n");
+                }
+            }
+        }
+        Ok(out)
+    }
+}
+
+impl HttpBody for Answers {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        if let Some(first) = self.first.take() {
+            return Poll::Ready(Some(Ok(Frame::data(first))));
+        }
+        self.poll_part(context).map(|part| {
+            Some(match part? {
+                Ok(part) => Ok(Frame::data(part)),
+                // A stream can tell it in a line of its own; anything else breaks off.
+                Err(status) if self.method.gives_stream => Ok(Frame::data(status::last_line(&status).into())),
+                Err(status) => Err(status),
+            })
+        })
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.is_empty()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        let first = self.first.as_ref().map_or(0, Bytes::len);
+        if self.has_ended { SizeHint::with_exact(first as u64) } else { SizeHint::default() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::{HeaderMap, HeaderValue};
+    use detcd_proto::etcdserverpb::{LeaseKeepAliveResponse, RangeResponse};
+    use detcd_proto::mvccpb::KeyValue;
+    use detcd_proto::schema::METHODS;
+    use http_body_util::{BodyExt as _, StreamBody};
+    use prost::Message;
+
+    use super::*;
+
+    fn framed(message: &impl Message) -> Vec<u8> {
+        [&[0][..], &(message.encoded_len() as u32).to_be_bytes(), &message.encode_to_vec()].concat()
+    }
+
+    /// What a service answers in pieces of this size, and at last with this code.
+    fn answers(method: &str, bytes: &[u8], size: usize, code: &'static str) -> Answers {
+        let method = METHODS.iter().find(|known| known.path.ends_with(method)).unwrap();
+        let pieces = bytes.chunks(size).map(|piece| Frame::data(Bytes::copy_from_slice(piece)));
+        let trailers = HeaderMap::from_iter([(Status::GRPC_STATUS, HeaderValue::from_static(code))]);
+        let frames: Vec<_> = pieces.chain([Frame::trailers(trailers)]).map(Ok::<_, Status>).collect();
+        Answers::new(method, Body::new(StreamBody::new(tokio_stream::iter(frames))), None)
+    }
+
+    async fn text(answers: Answers) -> String {
+        String::from_utf8(answers.collect().await.unwrap().to_bytes().to_vec()).unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_small_answer_has_a_length_and_a_large_one_comes_in_parts() {
+        let small = framed(&RangeResponse { count: 3, ..RangeResponse::default() });
+        let mut answer = answers("/Range", &small, 100, "0");
+        answer.begin().await.unwrap();
+        assert_eq!(answer.size_hint().exact(), Some(13));
+        assert_eq!(text(answer).await, r#"{"count":"3"}"#);
+
+        let pair = KeyValue { value: vec![b'v'; 500_000].into(), ..KeyValue::default() };
+        let large = framed(&RangeResponse { kvs: vec![pair; 3], ..RangeResponse::default() });
+        let mut answer = answers("/Range", &large, 300_000, "0");
+        answer.begin().await.unwrap();
+        assert_eq!(answer.size_hint().exact(), None);
+        let (mut whole, mut largest) = (Vec::new(), 0);
+        while let Some(frame) = answer.frame().await {
+            let part = frame.unwrap().into_data().unwrap();
+            largest = largest.max(part.len());
+            whole.extend_from_slice(&part);
+        }
+        assert!(largest <= PART_BYTES * 3 / 2, "{largest}");
+        let whole: serde_json::Value = serde_json::from_slice(&whole).unwrap();
+        assert_eq!(whole["kvs"][2]["value"].as_str().unwrap().len(), 666_668);
+    }
+
+    #[tokio::test]
+    async fn a_stream_is_lines_and_its_error_the_last_one() {
+        let kept = framed(&LeaseKeepAliveResponse { id: 7, ttl: 9, ..LeaseKeepAliveResponse::default() });
+        let bytes = [kept, framed(&LeaseKeepAliveResponse::default())].concat();
+        let expected = "{\"result\":{\"ID\":\"7\",\"TTL\":\"9\"}}\n{\"result\":{}}\n";
+        for size in [1, 4, 100] {
+            let mut answer = answers("/LeaseKeepAlive", &bytes, size, "0");
+            answer.begin().await.unwrap();
+            assert_eq!(text(answer).await, expected, "pieces of {size}");
+        }
+        let mut answer = answers("/LeaseKeepAlive", &bytes, 100, "14");
+        answer.begin().await.unwrap();
+        assert_eq!(text(answer).await, format!("{expected}{{\"error\":{{\"code\":14,\"message\":\"\"}}}}\n"));
+        assert_eq!(answers("/LeaseKeepAlive", &[], 1, "5").begin().await.unwrap_err().code(), Code::NotFound);
+        let mut nothing = answers("/LeaseKeepAlive", &[], 1, "0");
+        nothing.begin().await.unwrap();
+        assert!(nothing.is_empty() && nothing.is_end_stream());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_waits_only_as_long_as_it_said() {
+        let method = METHODS.iter().find(|known| known.path.ends_with("/Watch")).unwrap();
+        let silent = Body::new(StreamBody::new(tokio_stream::pending::<Result<Frame<Bytes>, Status>>()));
+        let status = Answers::new(method, silent, Some(Duration::from_secs(5))).begin().await.unwrap_err();
+        assert_eq!((status.code(), status.message()), (Code::DeadlineExceeded, "context deadline exceeded"));
+    }
+}

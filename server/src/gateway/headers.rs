@@ -1,0 +1,108 @@
+//! What of a request's headers goes on to the services.
+
+use std::time::Duration;
+
+use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, TE};
+use tonic::Status;
+
+const TIMEOUT: &str = "grpc-timeout";
+const PREFIX: &str = "grpc-metadata-";
+/// The units of a time, with their nanoseconds.
+const UNITS: [(char, u128); 6] =
+    [('n', 1), ('u', 1_000), ('m', 1_000_000), ('S', 1_000_000_000), ('M', 60_000_000_000), ('H', 3_600_000_000_000)];
+/// What eight digits can say.
+const COUNT_MAX: u128 = 99_999_999;
+
+/// The headers of the request to a service, and how long its client waits.
+pub(super) fn forwarded(headers: &HeaderMap) -> Result<(HeaderMap, Option<Duration>), Status> {
+    let mut forwarded = HeaderMap::from_iter([
+        (CONTENT_TYPE, HeaderValue::from_static("application/grpc")),
+        (TE, HeaderValue::from_static("trailers")),
+    ]);
+    for (name, value) in headers {
+        if name == AUTHORIZATION {
+            forwarded.append(AUTHORIZATION, value.clone());
+        } else if let Some(name) = name.as_str().strip_prefix(PREFIX)
+            && !is_of_grpc(name)
+            && let Ok(name) = HeaderName::try_from(name)
+        {
+            forwarded.append(name, value.clone());
+        }
+    }
+    let patience = headers.get(TIMEOUT).map(patience).transpose()?.flatten();
+    if let Some(patience) = patience {
+        forwarded.insert(TIMEOUT, as_grpc_has_it(patience));
+    }
+    Ok((forwarded, patience))
+}
+
+/// Names that say something about the request to the service itself.
+fn is_of_grpc(name: &str) -> bool {
+    name.starts_with("grpc-") || ["content-type", "te", "user-agent", "host", "connection"].contains(&name)
+}
+
+/// The time in a header; zero means none.
+fn patience(header: &HeaderValue) -> Result<Option<Duration>, Status> {
+    let text = String::from_utf8_lossy(header.as_bytes());
+    let parsed = UNITS.iter().find_map(|(unit, nanos)| {
+        let count: i64 = text.strip_suffix(*unit)?.parse().ok()?;
+        // What is over already is over at once.
+        let nanos = u128::try_from(count).unwrap_or(0).saturating_mul(*nanos);
+        let time = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
+        Some((count != 0).then_some(time))
+    });
+    parsed.ok_or_else(|| Status::invalid_argument(format!("invalid grpc-timeout: {text}")))
+}
+
+/// Up to eight digits and a unit, rounded up.
+fn as_grpc_has_it(patience: Duration) -> HeaderValue {
+    let counts = UNITS.iter().map(|(unit, nanos)| (patience.as_nanos().div_ceil(*nanos), unit));
+    let (count, unit) = counts.into_iter().find(|(count, _)| *count <= COUNT_MAX).unwrap_or((COUNT_MAX, &'H'));
+    HeaderValue::try_from(format!("{count}{unit}")).expect("digits and a letter")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ask(pairs: &[(&'static str, &'static str)]) -> Result<(HeaderMap, Option<Duration>), String> {
+        let pairs = pairs.iter().map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)));
+        forwarded(&HeaderMap::from_iter(pairs)).map_err(|status| status.message().to_owned())
+    }
+
+    #[test]
+    fn tokens_and_metadata_go_on_and_nothing_else() {
+        let (headers, patience) = ask(&[
+            ("authorization", "Bearer token"),
+            ("grpc-metadata-hasleader", "true"),
+            ("grpc-metadata-content-type", "text/plain"),
+            ("grpc-metadata-grpc-timeout", "1n"),
+            ("grpc-metadata-", "nothing"),
+            ("cookie", "a=b"),
+        ])
+        .unwrap();
+        assert_eq!(
+            (headers[AUTHORIZATION].as_bytes(), &headers["hasleader"]),
+            (&b"Bearer token"[..], &"true".parse::<HeaderValue>().unwrap())
+        );
+        assert_eq!((headers.len(), &headers[CONTENT_TYPE]), (4, &HeaderValue::from_static("application/grpc")));
+        assert_eq!(patience, None);
+    }
+
+    #[test]
+    fn any_number_of_digits_becomes_eight() {
+        for (said, expected, header) in [
+            ("5S", Duration::from_secs(5), "5000000u"),
+            ("100000000n", Duration::from_millis(100), "100000u"),
+            ("-1m", Duration::ZERO, "0n"),
+            ("1000000H", Duration::from_hours(1_000_000), "60000000M"),
+        ] {
+            let (headers, patience) = ask(&[(TIMEOUT, said)]).unwrap();
+            assert_eq!((patience, &headers[TIMEOUT]), (Some(expected), &HeaderValue::from_static(header)), "{said}");
+        }
+        assert_eq!(ask(&[(TIMEOUT, "0S")]).unwrap().1, None);
+        for said in ["5", "S", "5s", "1.5S"] {
+            assert_eq!(ask(&[(TIMEOUT, said)]).unwrap_err(), format!("invalid grpc-timeout: {said}"));
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! The JSON gateway: etcd's API over plain HTTP, for browsers, scripts and clients without gRPC.
+//!
+//! A request becomes one of gRPC to this member's own services, in this process. So users, limits, deadlines and metrics hold here without a word about them, and nothing here
+//! knows what a request is about. Memory is bounded on both ways: a request has a longest JSON, and an answer is translated as its client takes it.
+//!
+//! Reading order: [`routes`] (which path is which method), [`headers`], [`requests`] and [`answers`] (the bodies), [`status`] (errors), [`websocket`].
+
+mod answers;
+mod headers;
+mod requests;
+mod routes;
+mod status;
+mod websocket;
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::body::Body;
+use axum::http::header::CONTENT_TYPE;
+use axum::http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version};
+use axum::routing::any;
+use detcd_server::certificate::ClientCertificate;
+use tonic::{Code, Status};
+
+use self::answers::Answers;
+use self::requests::Requests;
+use crate::transport::grpc::GrpcServices;
+use crate::{http, paths};
+
+struct Gateway {
+    services: Arc<GrpcServices>,
+    /// Tells whether authentication is on.
+    is_auth_enabled: Box<dyn Fn() -> bool + Send + Sync>,
+    /// Bytes of a message in JSON.
+    json_max: usize,
+}
+
+/// What JSON may add to a message: a third for base64, and room for how it is written.
+const JSON_FACTOR: usize = 2;
+
+/// The paths of the gateway, in front of these services of gRPC.
+pub(crate) fn router(services: Arc<GrpcServices>, is_auth_enabled: Box<dyn Fn() -> bool + Send + Sync>) -> Router {
+    let json_max = services.receive_max().saturating_mul(JSON_FACTOR);
+    let gateway = Arc::new(Gateway { services, is_auth_enabled, json_max });
+    let call = any(move |request| take(Arc::clone(&gateway), request));
+    let to_root = any(async |request: Request<Body>| paths::lead_to(&request, "/v3/"));
+    let paths = ["/v3/", "/v3/{*path}", "/v3beta/", "/v3beta/{*path}"];
+    paths.into_iter().fold(Router::new(), |router, path| router.route(path, call.clone())).route("/v3", to_root)
+}
+
+async fn take(gateway: Arc<Gateway>, request: Request<Body>) -> Response<Body> {
+    let certificate = request.extensions().get::<ClientCertificate>();
+    if certificate.is_some_and(|shown| !shown.common_name.is_empty()) && (gateway.is_auth_enabled)() {
+        let why = "CommonName of client sending a request against gateway will be ignored and not used as expected\n";
+        return http::text(StatusCode::BAD_REQUEST, why.to_owned());
+    }
+    if websocket::is_wanted(request.headers()) {
+        return websocket::accept(gateway, request);
+    }
+    gateway.call(request).await
+}
+
+impl Gateway {
+    async fn call(&self, request: Request<Body>) -> Response<Body> {
+        self.answer(request).await.unwrap_or_else(|status| status::refuse(&status))
+    }
+
+    async fn answer(&self, request: Request<Body>) -> Result<Response<Body>, Status> {
+        let (head, body) = request.into_parts();
+        let path = head.uri.path();
+        let path = path.strip_prefix("/v3beta/").map_or_else(|| path.to_owned(), |rest| format!("/v3/{rest}"));
+        let method = routes::find(&path).ok_or_else(|| Status::not_found("Not Found"))?;
+        if head.method != Method::POST {
+            return Err(Status::unimplemented("Method Not Allowed"));
+        }
+        let (headers, patience) = headers::forwarded(&head.headers)?;
+        let requests = Requests::new(body, method.input, self.json_max);
+        let body = if method.takes_stream { Body::new(requests) } else { Body::from(requests.single().await?) };
+        let mut request = Request::new(body);
+        *request.method_mut() = Method::POST;
+        *request.uri_mut() = method.path.parse().expect("a path");
+        *request.version_mut() = Version::HTTP_2;
+        *request.headers_mut() = headers;
+        let (head, body) = self.services.answer(request).await.into_parts();
+        let mut answers = Answers::new(method, body, patience);
+        let begun = match Status::from_header_map(&head.headers) {
+            Some(status) if status.code() != Code::Ok => Err(status),
+            _ => answers.begin().await,
+        };
+        if let Err(status) = begun {
+            return if method.gives_stream { Ok(status::refuse_stream(&status)) } else { Err(status) };
+        }
+        let is_empty = answers.is_empty();
+        let mut response = Response::new(Body::new(answers));
+        if !is_empty {
+            response.headers_mut().insert(CONTENT_TYPE, status::JSON);
+            // etcd's gateway tells what it got itself, and some clients look for it.
+            let (name, value) = ("grpc-metadata-content-type", "application/grpc");
+            response.headers_mut().insert(HeaderName::from_static(name), HeaderValue::from_static(value));
+        }
+        Ok(response)
+    }
+}

@@ -1,0 +1,153 @@
+//! The body of a request: JSON from the client, messages of gRPC for the service.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use axum::body::{Body, Bytes, HttpBody};
+use detcd_proto::schema::Message;
+use detcd_server::json::to_proto::encode;
+use detcd_server::json::values::{Unreadable, Values};
+use http_body::Frame;
+use tonic::Status;
+
+use crate::transport::unread_body;
+
+/// One byte that says that nothing is compressed, and four for the length.
+pub(super) const PREFIX_BYTES: usize = 5;
+
+/// What the client sends, and as what it is taken.
+pub(super) struct Requests {
+    body: Body,
+    message: &'static Message,
+    values: Values,
+    /// What has come and was not looked at.
+    waiting: Bytes,
+    has_ended: bool,
+}
+
+impl Requests {
+    /// Messages from a body, each with up to `json_max` bytes there.
+    pub(super) fn new(body: Body, message: &'static Message, json_max: usize) -> Self {
+        Self { body, message, values: Values::new(json_max), waiting: Bytes::new(), has_ended: false }
+    }
+
+    /// The one message of a request that has only one. What follows it is of no interest, as in etcd, but waited for: by WebSocket, a client is answered when it has ended its side.
+    pub(super) async fn single(mut self) -> Result<Bytes, Status> {
+        let value = std::future::poll_fn(|context| self.poll_value(context)).await?;
+        let message = match value {
+            Some(value) => framed(&value, self.message)?,
+            None => Bytes::from_static(&[0; PREFIX_BYTES]),
+        };
+        unread_body::take(self.body).await;
+        Ok(message)
+    }
+
+    /// The next value, if there is one.
+    fn poll_value(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Vec<u8>>, Status>> {
+        loop {
+            if let Some(value) = self.values.next(&mut self.waiting).map_err(refused)? {
+                return Poll::Ready(Ok(Some(value)));
+            }
+            if self.has_ended {
+                return Poll::Ready(self.values.last().map_err(refused));
+            }
+            match ready!(Pin::new(&mut self.body).poll_frame(context)) {
+                Some(Ok(frame)) => self.waiting = frame.into_data().unwrap_or_default(),
+                // A client that is gone has nothing more to say.
+                Some(Err(_)) | None => self.has_ended = true,
+            }
+        }
+    }
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "it maps errors")]
+fn refused(why: Unreadable) -> Status {
+    match why {
+        Unreadable::TooLong(_) => Status::resource_exhausted(why.to_string()),
+        Unreadable::Syntax(_) | Unreadable::Ended => Status::invalid_argument(why.to_string()),
+    }
+}
+
+fn framed(value: &[u8], message: &Message) -> Result<Bytes, Status> {
+    let mut frame = vec![0; PREFIX_BYTES];
+    encode(value, message, &mut frame).map_err(Status::invalid_argument)?;
+    let length = u32::try_from(frame.len() - PREFIX_BYTES);
+    let length = length.map_err(|_| Status::resource_exhausted("a message has less than 4 GiB"))?;
+    frame[1..PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
+    Ok(frame.into())
+}
+
+/// One message after the other, for a service that takes a stream.
+impl HttpBody for Requests {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let this = &mut *self;
+        let next = ready!(this.poll_value(context));
+        let message = next.and_then(|value| value.map(|value| framed(&value, this.message)).transpose());
+        Poll::Ready(match message {
+            Ok(message) => message.map(|message| Ok(Frame::data(message))),
+            Err(status) if status.code() == tonic::Code::ResourceExhausted => Some(Err(status)),
+            // As in etcd, what cannot be read ends the requests; what was asked before is answered.
+            Err(status) => {
+                tracing::debug!(error = status.message(), "a request in JSON cannot be read");
+                None
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use detcd_proto::etcdserverpb::LeaseKeepAliveRequest;
+    use detcd_proto::schema::METHODS;
+    use http_body_util::BodyExt as _;
+    use prost::Message as _;
+    use tonic::Code;
+
+    use super::*;
+
+    const ROOM: usize = 100;
+
+    fn of(text: &str) -> Requests {
+        let method = METHODS.iter().find(|method| method.path.ends_with("/LeaseKeepAlive")).unwrap();
+        let pieces: Vec<_> = text.as_bytes().chunks(3).map(Bytes::copy_from_slice).collect();
+        let stream = tokio_stream::iter(pieces.into_iter().map(Ok::<_, std::convert::Infallible>));
+        Requests::new(Body::from_stream(stream), method.input, ROOM)
+    }
+
+    fn id(frame: &[u8]) -> i64 {
+        assert_eq!(frame[..PREFIX_BYTES], [&[0][..], &(frame.len() as u32 - 5).to_be_bytes()].concat());
+        LeaseKeepAliveRequest::decode(&frame[PREFIX_BYTES..]).unwrap().id
+    }
+
+    #[tokio::test]
+    async fn a_single_request_is_the_first_value() {
+        assert_eq!(id(&of(r#" {"ID":"7"} {"ID":"8"} nonsense"#).single().await.unwrap()), 7);
+        assert_eq!(id(&of(" ").single().await.unwrap()), 0);
+        let refused = async |text: &str| {
+            let status = of(text).single().await.unwrap_err();
+            (status.code(), status.message().to_owned())
+        };
+        assert_eq!(refused(r#"{"ID":"#).await, (Code::InvalidArgument, "unexpected EOF".to_owned()));
+        let expected = "proto: (line 1:7): invalid value for int64 field ID: true";
+        assert_eq!(refused(r#"{"ID":true}"#).await, (Code::InvalidArgument, expected.to_owned()));
+        let expected = "the JSON of a message has more than 100 bytes";
+        assert_eq!(refused(&"[".repeat(101)).await, (Code::ResourceExhausted, expected.to_owned()));
+    }
+
+    #[tokio::test]
+    async fn a_stream_ends_with_the_first_value_that_cannot_be_read() {
+        let ids = async |text: &str| {
+            let (mut body, mut ids) = (Body::new(of(text)), Vec::new());
+            while let Some(frame) = body.frame().await {
+                ids.push(frame.map(|frame| id(&frame.into_data().unwrap())).ok());
+            }
+            ids
+        };
+        assert_eq!(ids("{\"ID\":1}\n{\"ID\":2}{}").await, [Some(1), Some(2), Some(0)]);
+        assert_eq!(ids("{\"ID\":1}{\"ID\":").await, [Some(1)]);
+        assert_eq!(ids("{\"ID\":1}{\"ID\":true}{\"ID\":2}").await, [Some(1)]);
+    }
+}

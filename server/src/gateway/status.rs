@@ -1,0 +1,79 @@
+//! Errors of gRPC as HTTP has them.
+
+use axum::body::Body;
+use axum::http::header::{CONTENT_TYPE, HeaderValue, WWW_AUTHENTICATE};
+use axum::http::{Response, StatusCode};
+use serde_json::{Value, json};
+use tonic::{Code, Status};
+
+pub(super) const JSON: HeaderValue = HeaderValue::from_static("application/json");
+
+fn http_status(code: Code) -> StatusCode {
+    match code {
+        Code::Ok => StatusCode::OK,
+        // nginx's number for a client that has gone.
+        Code::Cancelled => StatusCode::from_u16(499).expect("three digits"),
+        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => StatusCode::BAD_REQUEST,
+        Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
+        Code::NotFound => StatusCode::NOT_FOUND,
+        Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
+        Code::PermissionDenied => StatusCode::FORBIDDEN,
+        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+        Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        Code::Unknown | Code::Internal | Code::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
+    }
+}
+
+fn as_json(status: &Status) -> Value {
+    json!({ "code": status.code() as i32, "message": status.message() })
+}
+
+/// The error as the last line of a stream.
+pub(super) fn last_line(status: &Status) -> String {
+    format!("{}\n", json!({ "error": as_json(status) }))
+}
+
+/// The error as an answer of its own.
+pub(super) fn refuse(status: &Status) -> Response<Body> {
+    let mut response = with_code(status, as_json(status).to_string());
+    if status.code() == Code::Unauthenticated
+        && let Ok(message) = HeaderValue::from_str(status.message())
+    {
+        response.headers_mut().insert(WWW_AUTHENTICATE, message);
+    }
+    response
+}
+
+/// The error of a stream that has given nothing yet.
+pub(super) fn refuse_stream(status: &Status) -> Response<Body> {
+    with_code(status, last_line(status))
+}
+
+fn with_code(status: &Status, body: String) -> Response<Body> {
+    let mut response = Response::new(Body::from(body));
+    *response.status_mut() = http_status(status.code());
+    response.headers_mut().insert(CONTENT_TYPE, JSON);
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::body::to_bytes;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn errors_have_a_status_and_a_body() {
+        let response = refuse(&Status::unauthenticated("etcdserver: invalid auth token"));
+        assert_eq!(response.status(), 401);
+        assert_eq!(response.headers()[WWW_AUTHENTICATE], "etcdserver: invalid auth token");
+        let body = to_bytes(response.into_body(), 1_000).await.unwrap();
+        assert_eq!(body, r#"{"code":16,"message":"etcdserver: invalid auth token"}"#);
+        let response = refuse_stream(&Status::cancelled("gone"));
+        assert_eq!(response.status(), 499);
+        let body = to_bytes(response.into_body(), 1_000).await.unwrap();
+        assert_eq!(body, "{\"error\":{\"code\":1,\"message\":\"gone\"}}\n");
+    }
+}

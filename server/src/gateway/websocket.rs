@@ -1,0 +1,205 @@
+//! The gateway over WebSocket, for pages in browsers, which cannot send a stream otherwise: a message is a request, an answer is a message.
+//!
+//! As in etcd, this is for watches and keep-alives: what takes one request is answered when there are no more, which here is never.
+
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, Bytes};
+use axum::http::header::{
+    AUTHORIZATION, CONNECTION, COOKIE, HeaderMap, HeaderName, HeaderValue, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY,
+    SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE,
+};
+use axum::http::{Method, Request, Response, StatusCode};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Buf as _;
+use futures_util::{Sink, SinkExt as _, StreamExt as _};
+use http_body_util::BodyExt as _;
+use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::tungstenite::protocol::frame::Frame;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
+use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
+
+use super::Gateway;
+use crate::http::text;
+use crate::transport::takeover::Takeover;
+use crate::transport::write_buffer::BufferedSocket;
+
+/// What stands behind a client's key, by RFC 6455.
+const GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
+/// Memory of a connection on which nothing happens.
+const BUFFER_BYTES: usize = 4 * 1024;
+/// For a client to say good-bye.
+const LAST_WORDS: Duration = Duration::from_secs(5);
+
+/// Whether a header, which may come more than once, has this word among others.
+fn has_word(headers: &HeaderMap, name: HeaderName, word: &str) -> bool {
+    let values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
+    values.flat_map(|value| value.split(',')).any(|found| found.trim().eq_ignore_ascii_case(word))
+}
+
+/// Whether a client wants to go on with WebSocket.
+pub(super) fn is_wanted(headers: &HeaderMap) -> bool {
+    has_word(headers, CONNECTION, "upgrade") && has_word(headers, UPGRADE, "websocket")
+}
+
+/// Answers a client that wants to, and leaves what follows to its connection.
+pub(super) fn accept(gateway: Arc<Gateway>, request: Request<Body>) -> Response<Body> {
+    let refuse = |status: StatusCode| {
+        let mut response = text(status, format!("{}\n", status.canonical_reason().unwrap_or_default()));
+        response.headers_mut().insert(SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13"));
+        response
+    };
+    if request.method() != Method::GET {
+        return refuse(StatusCode::METHOD_NOT_ALLOWED);
+    }
+    let takeover = request.extensions().get::<Takeover>().cloned();
+    let key = request.headers().get(SEC_WEBSOCKET_KEY).filter(|key| !key.is_empty()).cloned();
+    let (Some(takeover), Some(key)) = (takeover, key) else { return refuse(StatusCode::BAD_REQUEST) };
+    if !has_word(request.headers(), SEC_WEBSOCKET_VERSION, "13") {
+        return refuse(StatusCode::BAD_REQUEST);
+    }
+    let mut response = Response::new(Body::empty());
+    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+    let headers = response.headers_mut();
+    headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+    headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
+    headers.insert(SEC_WEBSOCKET_ACCEPT, answer_to(&key));
+    if request.headers().get(SEC_WEBSOCKET_PROTOCOL).is_some_and(|asked| asked.as_bytes().starts_with(b"Bearer")) {
+        headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("Bearer"));
+    }
+    let mut asked = Request::post(request.uri()).body(()).expect("it has come with this path");
+    asked.headers_mut().extend(token(request.headers()).map(|token| (AUTHORIZATION, token)));
+    takeover.leave(|socket| talk(gateway, asked, socket));
+    response
+}
+
+/// Proves that the key was understood.
+fn answer_to(key: &HeaderValue) -> HeaderValue {
+    let mut digest = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
+    digest.update(key.as_bytes());
+    digest.update(GUID);
+    HeaderValue::try_from(STANDARD.encode(digest.finish())).expect("letters and digits")
+}
+
+/// The client's token. Pages can set no headers, so it comes as a second protocol behind `Bearer`, or in a cookie. Any other protocol stands for an empty token, as in etcd.
+fn token(headers: &HeaderMap) -> Option<HeaderValue> {
+    let all = |name| headers.get_all(name).into_iter().filter_map(|value: &HeaderValue| value.to_str().ok());
+    let cookie = all(COOKIE).flat_map(|value| value.split(';')).find_map(|pair| pair.trim().strip_prefix("token="));
+    let token = match cookie {
+        Some(token) => Some(token),
+        None => {
+            all(SEC_WEBSOCKET_PROTOCOL).find(|value| !value.is_empty())?.split_once("Bearer,").map(|(_, token)| token)
+        }
+    };
+    HeaderValue::try_from(token.map_or_else(String::new, |token| format!("Bearer {}", token.trim()))).ok()
+}
+
+/// Passes messages on as one request, and its answers as messages, until either side ends.
+async fn talk(gateway: Arc<Gateway>, asked: Request<()>, socket: BufferedSocket) {
+    let config = WebSocketConfig::default()
+        .read_buffer_size(BUFFER_BYTES)
+        .write_buffer_size(0)
+        .max_message_size(Some(gateway.json_max))
+        .max_frame_size(Some(gateway.json_max));
+    let socket = WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await;
+    let (mut sink, mut messages) = socket.split();
+    let (requests, body) = mpsc::channel::<Result<Bytes, Infallible>>(1);
+    let mut listening = pin!(async move {
+        while let Some(Ok(message)) = messages.next().await {
+            if message.is_text() || message.is_binary() {
+                // Nobody may want more of them; the answers go on.
+                let _ = requests.send(Ok(message.into_data())).await;
+            }
+        }
+    });
+    let answering = async {
+        let request = asked.map(|()| Body::from_stream(ReceiverStream::new(body)));
+        let answer = gateway.call(request).await;
+        if send_lines(answer.into_body(), &mut sink).await.is_ok() {
+            let _ = sink.close().await;
+        }
+    };
+    let is_answered = tokio::select! {
+        () = &mut listening => false,
+        () = answering => true,
+    };
+    if is_answered {
+        let _ = tokio::time::timeout(LAST_WORDS, listening).await;
+    }
+}
+
+/// Sends each line as a message. A long one leaves in several frames, as it comes.
+async fn send_lines<S: Sink<Message> + Unpin>(mut body: Body, sink: &mut S) -> Result<(), S::Error> {
+    let mut is_open = false;
+    while let Some(Ok(frame)) = body.frame().await {
+        let mut bytes = frame.into_data().unwrap_or_default();
+        while !bytes.is_empty() {
+            let end = bytes.iter().position(|byte| *byte == b'\n');
+            let part = bytes.split_to(end.unwrap_or(bytes.len()));
+            bytes.advance(usize::from(end.is_some()));
+            sink.send(part_of_line(part, &mut is_open, end.is_some())).await?;
+        }
+    }
+    if is_open {
+        sink.send(part_of_line(Bytes::new(), &mut is_open, true)).await?;
+    }
+    Ok(())
+}
+
+fn part_of_line(part: Bytes, is_open: &mut bool, is_last: bool) -> Message {
+    let kind = if *is_open { Data::Continue } else { Data::Text };
+    *is_open = !is_last;
+    Message::Frame(Frame::message(part, OpCode::Data(kind), is_last))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_and_tokens_are_read_as_browsers_write_them() {
+        let key = HeaderValue::from_static("dGhlIHNhbXBsZSBub25jZQ==");
+        assert_eq!(answer_to(&key), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=", "the example of RFC 6455");
+        let of = |name, value| token(&HeaderMap::from_iter([(name, HeaderValue::from_static(value))]));
+        let expected = Some(HeaderValue::from_static("Bearer abc.7"));
+        assert_eq!(of(SEC_WEBSOCKET_PROTOCOL, "Bearer, abc.7"), expected);
+        assert_eq!(of(SEC_WEBSOCKET_PROTOCOL, "Bearer,abc.7"), expected);
+        assert_eq!(of(COOKIE, "a=b; token=abc.7; c=d"), expected);
+        assert_eq!(of(SEC_WEBSOCKET_PROTOCOL, "chat"), Some(HeaderValue::from_static("")));
+        assert_eq!(of(COOKIE, "a=b"), None);
+        let upgrade = [(CONNECTION, "keep-alive, Upgrade"), (UPGRADE, "WebSocket")];
+        let headers = HeaderMap::from_iter(upgrade.map(|(name, value)| (name, HeaderValue::from_static(value))));
+        assert!(is_wanted(&headers) && !is_wanted(&HeaderMap::new()));
+    }
+
+    #[tokio::test]
+    async fn a_line_is_a_message_however_it_comes() {
+        let pieces = ["one\ntw", "o", "\n", "three"].map(|piece| Ok::<_, Infallible>(Bytes::from(piece)));
+        let mut sent: Vec<Message> = Vec::new();
+        send_lines(Body::from_stream(tokio_stream::iter(pieces)), &mut sent).await.unwrap();
+        let frames = sent.iter().map(|message| match message {
+            Message::Frame(frame) => {
+                let is_first = frame.header().opcode == OpCode::Data(Data::Text);
+                (std::str::from_utf8(frame.payload()).unwrap(), is_first, frame.header().is_final)
+            }
+            other => panic!("{other:?}"),
+        });
+        let expected = [
+            ("one", true, true),
+            ("tw", true, false),
+            ("o", false, false),
+            ("", false, true),
+            ("three", true, false),
+            ("", false, true),
+        ];
+        assert_eq!(frames.collect::<Vec<_>>(), expected);
+    }
+}

@@ -1,0 +1,287 @@
+//! The Auth service: decode, ask, encode.
+//!
+//! All of it goes through the log, as in etcd, questions too: what is answered is true of the whole cluster. Invariant: a password never does; it is hashed, or compared, before.
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use detcd_core::auth::AuthInfo;
+use detcd_core::command::Permission;
+use detcd_core::reply::{Rejected, Reply};
+use detcd_io::codec::entry::Field;
+use detcd_io::handle::ProposeError;
+use detcd_io::store::backend::Backend;
+use detcd_proto::authpb;
+use detcd_proto::etcdserverpb as pb;
+use detcd_proto::etcdserverpb::auth_server::Auth;
+use tonic::{Request, Response, Status};
+
+use crate::auth::Caller;
+use crate::auth::passwords::PasswordError;
+use crate::auth::refusals::Login;
+use crate::context::{ServerContext, respond};
+use crate::status;
+
+/// The service over a member.
+pub struct AuthService<B> {
+    member: ServerContext<B>,
+}
+
+/// What a request that went through the log came to.
+type Answer = (Option<pb::ResponseHeader>, Reply);
+
+impl<B: Backend> AuthService<B> {
+    /// The service over `member`.
+    #[must_use]
+    pub const fn new(member: ServerContext<B>) -> Self {
+        Self { member }
+    }
+
+    /// Takes a request through the log as it is.
+    async fn ask<T: prost::Message>(&self, field: Field, request: Request<T>) -> Result<Answer, Status> {
+        let caller = self.member.check_metadata(&request)?;
+        self.apply(&caller, field, request.get_ref()).await
+    }
+
+    async fn apply(&self, caller: &Caller, field: Field, message: &impl prost::Message) -> Result<Answer, Status> {
+        let answer = self.member.propose(caller, field, message).await?;
+        Ok((Some(self.member.header(answer.revision)), answer.reply.map_err(refuse)?))
+    }
+
+    /// A new password as the log has it.
+    async fn hash(&self, password: String) -> Result<String, Status> {
+        let hash = self.member.auth().passwords().hash(password).await.map_err(unhashed)?;
+        Ok(BASE64_STANDARD.encode(hash))
+    }
+
+    /// Whether a user may have a token. Answers the revision of users and roles for which that is so.
+    async fn check_password(&self, request: &pb::AuthenticateRequest) -> Result<u64, Status> {
+        let refuse = |login, why| self.refuse_login(&request.name, login, why);
+        let auth = self.member.store().auth();
+        if !auth.is_enabled() {
+            return Err(refuse(Login::AuthDisabled, Rejected::AuthNotEnabled));
+        }
+        let user = auth.user(&request.name).ok_or_else(|| refuse(Login::UnknownUser, Rejected::AuthFailed))?;
+        if user.no_password == Some(true) {
+            return Err(refuse(Login::NoPasswordUser, Rejected::NoPasswordUser));
+        }
+        let passwords = self.member.auth().passwords();
+        match passwords.is_right(&user.name, request.password.clone(), user.password.clone()).await {
+            Ok(true) => Ok(auth.revision()),
+            Ok(false) => Err(refuse(Login::WrongPassword, Rejected::AuthFailed)),
+            Err(busy) => {
+                self.member.counters().refusals.on_login(&request.name, Login::TooMany);
+                Err(unhashed(busy))
+            }
+        }
+    }
+
+    /// The answer to a login that is refused, which is counted and told.
+    fn refuse_login(&self, user: &str, login: Login, why: Rejected) -> Status {
+        self.member.counters().refusals.on_login(user, login);
+        refuse(why)
+    }
+}
+
+fn refuse(why: Rejected) -> Status {
+    status::status(status::rejected(why))
+}
+
+fn unhashed(why: PasswordError) -> Status {
+    match why {
+        PasswordError::TooLong => Status::unknown("bcrypt: password length exceeds 72 bytes"),
+        PasswordError::Busy => status::status(status::unanswered(ProposeError::TooManyRequests)),
+    }
+}
+
+fn names((header, reply): Answer) -> (Option<pb::ResponseHeader>, Vec<String>) {
+    let Reply::Names(names) = reply else { unreachable!("a question for names is answered by them, not by {reply:?}") };
+    (header, names)
+}
+
+fn permission(permission: Permission) -> authpb::Permission {
+    let Permission { kind, key, range_end } = permission;
+    authpb::Permission { perm_type: kind.number(), key, range_end }
+}
+
+#[tonic::async_trait]
+impl<B: Backend> Auth for AuthService<B> {
+    async fn auth_enable(
+        &self,
+        request: Request<pb::AuthEnableRequest>,
+    ) -> Result<Response<pb::AuthEnableResponse>, Status> {
+        let (header, _) = self.ask(Field::AuthEnable, request).await?;
+        respond(pb::AuthEnableResponse { header })
+    }
+
+    async fn auth_disable(
+        &self,
+        request: Request<pb::AuthDisableRequest>,
+    ) -> Result<Response<pb::AuthDisableResponse>, Status> {
+        let (header, _) = self.ask(Field::AuthDisable, request).await?;
+        respond(pb::AuthDisableResponse { header })
+    }
+
+    async fn auth_status(
+        &self,
+        request: Request<pb::AuthStatusRequest>,
+    ) -> Result<Response<pb::AuthStatusResponse>, Status> {
+        let (header, reply) = self.ask(Field::AuthStatus, request).await?;
+        let Reply::AuthStatus { is_enabled, revision } = reply else {
+            unreachable!("the question for the switch is answered by it, not by {reply:?}")
+        };
+        respond(pb::AuthStatusResponse { header, enabled: is_enabled, auth_revision: revision })
+    }
+
+    async fn authenticate(
+        &self,
+        request: Request<pb::AuthenticateRequest>,
+    ) -> Result<Response<pb::AuthenticateResponse>, Status> {
+        // Whoever asks for a token may have an old one, which is no matter.
+        drop(self.member.check_metadata(&request)?);
+        let request = request.into_inner();
+        self.member.read_barrier().await?;
+        loop {
+            let revision = self.check_password(&request).await?;
+            let prefix = self.member.auth().token_prefix();
+            let message = pb::InternalAuthenticateRequest {
+                name: request.name.clone(),
+                password: String::new(),
+                simple_token: prefix.clone(),
+            };
+            let answer = self.member.propose(&Caller::MEMBER, Field::Authenticate, &message).await?;
+            answer.reply.map_err(|why| self.refuse_login(&request.name, Login::ChangedUser, why))?;
+            // If users have changed meanwhile, the password may have, too.
+            if revision == self.member.store().auth().revision() {
+                let header = Some(self.member.header(answer.revision));
+                let info = AuthInfo { username: request.name, revision };
+                let token = self.member.auth().token(&info, &prefix, answer.index);
+                let token = token.map_err(|why| self.refuse_login(&info.username, Login::NoTokensHere, why))?;
+                self.member.counters().refusals.on_login(&info.username, Login::Done);
+                return respond(pb::AuthenticateResponse { header, token });
+            }
+        }
+    }
+
+    async fn user_add(
+        &self,
+        request: Request<pb::AuthUserAddRequest>,
+    ) -> Result<Response<pb::AuthUserAddResponse>, Status> {
+        let caller = self.member.check_metadata(&request)?;
+        // The log asks once more. A hash costs so much that it is not made for everybody.
+        let by = self.member.administrator(caller).await?;
+        let mut request = request.into_inner();
+        let password = std::mem::take(&mut request.password);
+        if !request.options.as_ref().is_some_and(|options| options.no_password) {
+            request.hashed_password = self.hash(password).await?;
+        }
+        let (header, _) = self.apply(by.caller(), Field::AuthUserAdd, &request).await?;
+        respond(pb::AuthUserAddResponse { header })
+    }
+
+    async fn user_get(
+        &self,
+        request: Request<pb::AuthUserGetRequest>,
+    ) -> Result<Response<pb::AuthUserGetResponse>, Status> {
+        let (header, roles) = names(self.ask(Field::AuthUserGet, request).await?);
+        respond(pb::AuthUserGetResponse { header, roles })
+    }
+
+    async fn user_list(
+        &self,
+        request: Request<pb::AuthUserListRequest>,
+    ) -> Result<Response<pb::AuthUserListResponse>, Status> {
+        let (header, users) = names(self.ask(Field::AuthUserList, request).await?);
+        respond(pb::AuthUserListResponse { header, users })
+    }
+
+    async fn user_delete(
+        &self,
+        request: Request<pb::AuthUserDeleteRequest>,
+    ) -> Result<Response<pb::AuthUserDeleteResponse>, Status> {
+        let (header, _) = self.ask(Field::AuthUserDelete, request).await?;
+        respond(pb::AuthUserDeleteResponse { header })
+    }
+
+    async fn user_change_password(
+        &self,
+        request: Request<pb::AuthUserChangePasswordRequest>,
+    ) -> Result<Response<pb::AuthUserChangePasswordResponse>, Status> {
+        let caller = self.member.check_metadata(&request)?;
+        let by = self.member.administrator(caller).await?;
+        let mut request = request.into_inner();
+        let password = std::mem::take(&mut request.password);
+        // Without a password, the hash counts that came with the request.
+        if !password.is_empty() {
+            request.hashed_password = self.hash(password).await?;
+        }
+        let (header, _) = self.apply(by.caller(), Field::AuthUserChangePassword, &request).await?;
+        respond(pb::AuthUserChangePasswordResponse { header })
+    }
+
+    async fn user_grant_role(
+        &self,
+        request: Request<pb::AuthUserGrantRoleRequest>,
+    ) -> Result<Response<pb::AuthUserGrantRoleResponse>, Status> {
+        let (header, _) = self.ask(Field::AuthUserGrantRole, request).await?;
+        respond(pb::AuthUserGrantRoleResponse { header })
+    }
+
+    async fn user_revoke_role(
+        &self,
+        request: Request<pb::AuthUserRevokeRoleRequest>,
+    ) -> Result<Response<pb::AuthUserRevokeRoleResponse>, Status> {
+        let (header, _) = self.ask(Field::AuthUserRevokeRole, request).await?;
+        respond(pb::AuthUserRevokeRoleResponse { header })
+    }
+
+    async fn role_add(
+        &self,
+        request: Request<pb::AuthRoleAddRequest>,
+    ) -> Result<Response<pb::AuthRoleAddResponse>, Status> {
+        let (header, _) = self.ask(Field::AuthRoleAdd, request).await?;
+        respond(pb::AuthRoleAddResponse { header })
+    }
+
+    async fn role_get(
+        &self,
+        request: Request<pb::AuthRoleGetRequest>,
+    ) -> Result<Response<pb::AuthRoleGetResponse>, Status> {
+        let (header, reply) = self.ask(Field::AuthRoleGet, request).await?;
+        let Reply::Permissions(permissions) = reply else {
+            unreachable!("a question for a role is answered by what it allows, not by {reply:?}")
+        };
+        respond(pb::AuthRoleGetResponse { header, perm: permissions.into_iter().map(permission).collect() })
+    }
+
+    async fn role_list(
+        &self,
+        request: Request<pb::AuthRoleListRequest>,
+    ) -> Result<Response<pb::AuthRoleListResponse>, Status> {
+        let (header, roles) = names(self.ask(Field::AuthRoleList, request).await?);
+        respond(pb::AuthRoleListResponse { header, roles })
+    }
+
+    async fn role_delete(
+        &self,
+        request: Request<pb::AuthRoleDeleteRequest>,
+    ) -> Result<Response<pb::AuthRoleDeleteResponse>, Status> {
+        let (header, _) = self.ask(Field::AuthRoleDelete, request).await?;
+        respond(pb::AuthRoleDeleteResponse { header })
+    }
+
+    async fn role_grant_permission(
+        &self,
+        request: Request<pb::AuthRoleGrantPermissionRequest>,
+    ) -> Result<Response<pb::AuthRoleGrantPermissionResponse>, Status> {
+        let (header, _) = self.ask(Field::AuthRoleGrantPermission, request).await?;
+        respond(pb::AuthRoleGrantPermissionResponse { header })
+    }
+
+    async fn role_revoke_permission(
+        &self,
+        request: Request<pb::AuthRoleRevokePermissionRequest>,
+    ) -> Result<Response<pb::AuthRoleRevokePermissionResponse>, Status> {
+        let (header, _) = self.ask(Field::AuthRoleRevokePermission, request).await?;
+        respond(pb::AuthRoleRevokePermissionResponse { header })
+    }
+}

@@ -1,0 +1,44 @@
+//! The Lock service: a lock is a name that its holder owns.
+
+use detcd_io::store::backend::Backend;
+use detcd_proto::etcdserverpb as pb;
+use detcd_proto::v3lockpb::lock_server::Lock;
+use detcd_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+use tonic::{Request, Response, Status};
+
+use super::kv::KvService;
+use super::ownership::{Owners, Wish, passed_on};
+use crate::context::{ServerContext, respond};
+use crate::status::Refused;
+
+/// The service over a member.
+pub struct LockService<B> {
+    owners: Owners<B>,
+}
+
+impl<B: Backend> LockService<B> {
+    /// The service over `member`.
+    #[must_use]
+    pub fn new(member: ServerContext<B>) -> Self {
+        Self { owners: Owners::new(member) }
+    }
+}
+
+#[tonic::async_trait]
+impl<B: Backend> Lock for LockService<B> {
+    async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
+        let caller = self.owners.member.check_metadata(&request)?;
+        let LockRequest { name, lease } = request.into_inner();
+        let owned = self.owners.acquire(caller, Wish { name, lease, value: None }).await.map_err(passed_on)?;
+        let owned = owned.ok_or(Refused::SessionExpired)?;
+        respond(LockResponse { header: owned.seen, key: owned.own.key })
+    }
+
+    /// Deletes the key, whoever asks, and whatever key it is: as in etcd, their rights decide.
+    async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<UnlockResponse>, Status> {
+        let caller = self.owners.member.check_metadata(&request)?;
+        let request = pb::DeleteRangeRequest { key: request.into_inner().key, ..pb::DeleteRangeRequest::default() };
+        let deleted = KvService::new(self.owners.member.clone()).delete_range_of(&caller, request).await;
+        respond(UnlockResponse { header: deleted.map_err(passed_on)?.into_inner().header })
+    }
+}

@@ -1,0 +1,347 @@
+//! Who owns a name: whoever made the oldest of the keys `name/…`. The others wait until every key before their own is gone.
+//!
+//! Locks and elections are both this, so it stands here once. A key has the lease in its name that it ends with. Everything goes the ways of clients' own requests, with the caller's
+//! identity, and nothing is kept here: any member can tell from its store who the owner is.
+//!
+//! Invariants: a caller is told that it owns only when no older key is left and its own was still there after that. A call that ends otherwise takes its key away. Whoever was an owner proves
+//! that it still is by the create revision of its key, in the transaction that needs it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use detcd_core::mvcc::KeyValue;
+use detcd_core::watch::{Create, Filter, WatchOptions};
+use detcd_io::codec::request;
+use detcd_io::handle::ProposeError;
+use detcd_io::limits;
+use detcd_io::mutants::mutated;
+use detcd_io::store::backend::Backend;
+use detcd_proto::{etcdserverpb as pb, mvccpb};
+use pb::range_request::{SortOrder, SortTarget};
+use pb::request_op::Request as Op;
+use pb::response_op::Response as OpResponse;
+use tokio::sync::{Semaphore, oneshot};
+use tonic::{Code, Response, Status};
+
+use super::kv::KvService;
+use super::lease::LeaseService;
+use crate::auth::Caller;
+use crate::context::ServerContext;
+use crate::status::{self, Refused};
+
+/// What a caller without a lease gets, in seconds, as in etcd.
+const LEASE_SECONDS: i64 = 60;
+/// The pause before another try to take a key away.
+const AGAIN: Duration = Duration::from_millis(200);
+
+/// The owners of all names, and those who wait.
+pub(super) struct Owners<B> {
+    pub(super) member: ServerContext<B>,
+    /// Places for calls that may wait.
+    places: Arc<Semaphore>,
+}
+
+/// What somebody wants to own.
+pub(super) struct Wish {
+    pub(super) name: Bytes,
+    /// The lease of the key; zero for a new one.
+    pub(super) lease: i64,
+    /// What the key shall hold. `None`: nothing, and if it is there already, whatever it holds.
+    pub(super) value: Option<Bytes>,
+}
+
+/// A key under a name.
+#[derive(Clone, Debug)]
+pub(super) struct OwnKey {
+    pub(super) key: Bytes,
+    pub(super) lease: i64,
+    /// Its create revision.
+    pub(super) created: i64,
+}
+
+/// How an owner's key was made, and when it was seen to be the oldest.
+#[derive(Debug)]
+pub(super) struct Owned {
+    pub(super) own: OwnKey,
+    pub(super) entered: Option<pb::ResponseHeader>,
+    pub(super) seen: Option<pb::ResponseHeader>,
+}
+
+/// `None`: the key went while its caller waited.
+type Acquired = Result<Option<Owned>, Status>;
+
+/// Where a caller stands when its key is there.
+struct Entered {
+    own: OwnKey,
+    header: Option<pb::ResponseHeader>,
+    /// The key was there before.
+    was_there: bool,
+    is_oldest: bool,
+    /// What the key holds is not what it shall hold.
+    is_outdated: bool,
+}
+
+impl<B> Clone for Owners<B> {
+    fn clone(&self) -> Self {
+        Self { member: self.member.clone(), places: Arc::clone(&self.places) }
+    }
+}
+
+impl<B: Backend> Owners<B> {
+    pub(super) fn new(member: ServerContext<B>) -> Self {
+        Self { member, places: Arc::new(Semaphore::new(limits::OWNERSHIP_CALLS_MAX)) }
+    }
+
+    /// Waits until the caller owns what it wants.
+    pub(super) async fn acquire(&self, caller: Caller, wish: Wish) -> Acquired {
+        let place = Arc::clone(&self.places).try_acquire_owned();
+        let too_many = || status::status(status::unanswered(ProposeError::TooManyRequests));
+        let place = place.map_err(|_| too_many())?;
+        let (client, answered) = oneshot::channel();
+        let owners = self.clone();
+        // A task of its own: when the client goes away, somebody has to take the key away.
+        tokio::spawn(async move {
+            owners.contend(&caller, wish, client).await;
+            drop(place);
+        });
+        answered.await.unwrap_or_else(|_| Err(Refused::Stopped.into()))
+    }
+
+    async fn contend(&self, caller: &Caller, wish: Wish, mut client: oneshot::Sender<Acquired>) {
+        let entered = match self.enter(caller, &wish).await {
+            Ok(entered) => entered,
+            Err(status) => return drop(client.send(Err(status))),
+        };
+        let caller = &self.member.by_name(caller).await;
+        let own = entered.own.clone();
+        // What its caller owned before this call, another call answers for.
+        let was_owned = entered.was_there && entered.is_oldest;
+        let acquired = tokio::select! {
+            biased;
+            () = client.closed() => Ok(None),
+            () = self.member.driver().stopped() => Err(Refused::Stopped.into()),
+            acquired = self.wait_for_turn(caller, wish, entered) => acquired,
+        };
+        let has_failed = acquired.is_err();
+        if has_failed {
+            // Before the client hears of it: it may come again with the same lease.
+            self.leave(caller, &own).await;
+        }
+        if client.send(acquired).is_err() && !has_failed && !was_owned {
+            self.leave(caller, &own).await;
+        }
+    }
+
+    /// Makes the key, or finds it.
+    async fn enter(&self, caller: &Caller, wish: &Wish) -> Result<Entered, Status> {
+        let lease = self.lease(caller, wish.lease).await?;
+        let key = own_key(&wish.name, lease);
+        let value = wish.value.clone().unwrap_or_default();
+        let put = pb::PutRequest { key: key.clone(), value, lease, ..pb::PutRequest::default() };
+        let own = pb::RangeRequest { key: key.clone(), ..pb::RangeRequest::default() };
+        let oldest = oldest(&wish.name);
+        let request = pb::TxnRequest {
+            compare: vec![is_created_at(key.clone(), 0)],
+            success: ops([Op::RequestPut(put), Op::RequestRange(oldest.clone())]),
+            failure: ops([Op::RequestRange(own), Op::RequestRange(oldest)]),
+        };
+        let response = self.txn(caller, request).await?;
+        let there = found(&response, 0);
+        let created = match there {
+            Some(kv) => kv.create_revision,
+            None => response.header.as_ref().map_or(0, |header| header.revision),
+        };
+        Ok(Entered {
+            own: OwnKey { key, lease, created },
+            was_there: there.is_some(),
+            is_oldest: found(&response, 1).is_none_or(|kv| kv.create_revision == created),
+            is_outdated: there.zip(wish.value.as_ref()).is_some_and(|(kv, value)| kv.value != *value),
+            header: response.header,
+        })
+    }
+
+    async fn wait_for_turn(&self, caller: &Caller, wish: Wish, entered: Entered) -> Acquired {
+        let Entered { own, header: entered, is_oldest, is_outdated, .. } = entered;
+        if let Some(value) = wish.value.filter(|_| is_outdated)
+            && self.proclaim(caller, own.clone(), value).await?.is_none()
+        {
+            return Ok(None);
+        }
+        if is_oldest {
+            return Ok(Some(Owned { own, seen: entered, entered }));
+        }
+        loop {
+            let (sort_order, max_create_revision) = (SortOrder::Descend.into(), own.created - 1);
+            let older = pb::RangeRequest { sort_order, max_create_revision, ..oldest(&wish.name) };
+            let (older, revision) = self.first(caller, older).await?;
+            let Some(older) = older else { break };
+            self.deleted(caller, older.key, revision).await?;
+            if mutated!(TurnAfterOne) {
+                break;
+            }
+        }
+        let there = pb::RangeRequest { key: own.key.clone(), ..pb::RangeRequest::default() };
+        let (there, revision) = self.first(caller, there).await?;
+        let is_there = there.is_some_and(|kv| kv.created == own.created);
+        Ok(is_there.then(|| Owned { own, entered, seen: Some(self.member.header(revision)) }))
+    }
+
+    /// Waits until a key that was there at `revision` is deleted, or until nobody can tell any more whether it was.
+    async fn deleted(&self, caller: &Caller, key: Bytes, revision: i64) -> Result<(), Status> {
+        let filter = Filter { no_put: true, no_delete: false };
+        let create = changes(key, Bytes::new(), revision + 1, filter);
+        self.member.watch(caller, create, false).await?.next().await.map(drop)
+    }
+
+    /// Takes a key away that nobody will use. If that cannot be done in the time of a request, it ends with its lease.
+    async fn leave(&self, caller: &Caller, own: &OwnKey) {
+        let leaving = async {
+            while let Err(status) = self.resign(caller, own.key.clone(), own.created).await {
+                let may_pass = matches!(status.code(), Code::Unavailable | Code::Unknown | Code::DeadlineExceeded);
+                if !may_pass || self.member.driver().is_closed() {
+                    return;
+                }
+                tokio::time::sleep(AGAIN).await;
+            }
+        };
+        // Nobody is left who could be told.
+        let _ = tokio::time::timeout(self.member.limits().timeout, leaving).await;
+    }
+
+    /// The lease that was named, or a new one.
+    pub(super) async fn lease(&self, caller: &Caller, id: i64) -> Result<i64, Status> {
+        if id != 0 {
+            return Ok(id);
+        }
+        let request = pb::LeaseGrantRequest { id: 0, ttl: LEASE_SECONDS };
+        Ok(LeaseService::new(self.member.clone()).grant(caller, request).await?.id)
+    }
+
+    /// Changes what a key holds. `None`: it is not that key any more.
+    pub(super) async fn proclaim(
+        &self,
+        caller: &Caller,
+        own: OwnKey,
+        value: Bytes,
+    ) -> Result<Option<pb::ResponseHeader>, Status> {
+        let OwnKey { key, lease, created } = own;
+        let put = pb::PutRequest { key: key.clone(), value, lease, ..pb::PutRequest::default() };
+        let request = pb::TxnRequest {
+            compare: vec![is_created_at(key, created)],
+            success: ops([Op::RequestPut(put)]),
+            failure: Vec::new(),
+        };
+        let response = self.txn(caller, request).await?;
+        Ok(response.header.filter(|_| response.succeeded))
+    }
+
+    /// Deletes a key, if it is still that one.
+    pub(super) async fn resign(
+        &self,
+        caller: &Caller,
+        key: Bytes,
+        created: i64,
+    ) -> Result<Option<pb::ResponseHeader>, Status> {
+        let delete = pb::DeleteRangeRequest { key: key.clone(), ..pb::DeleteRangeRequest::default() };
+        let request = pb::TxnRequest {
+            compare: vec![is_created_at(key, created)],
+            success: ops([Op::RequestDeleteRange(delete)]),
+            failure: Vec::new(),
+        };
+        Ok(self.txn(caller, request).await?.header)
+    }
+
+    /// The first key of a range, and the revision at which it was read.
+    pub(super) async fn first(
+        &self,
+        caller: &Caller,
+        request: pb::RangeRequest,
+    ) -> Result<(Option<KeyValue>, i64), Status> {
+        let (reply, _) = self.member.range(caller, &request::range(request)).await?;
+        Ok((reply.kvs.into_iter().next(), reply.revision))
+    }
+
+    async fn txn(&self, caller: &Caller, request: pb::TxnRequest) -> Result<pb::TxnResponse, Status> {
+        KvService::new(self.member.clone()).txn_of(caller, request).await.map(Response::into_inner)
+    }
+}
+
+/// What etcd makes of an error that its services meet on behalf of a caller: the text without the code, unless time was up.
+pub(super) fn passed_on(status: Status) -> Status {
+    if status.code() == Code::DeadlineExceeded { status } else { Status::unknown(status.message()) }
+}
+
+/// Asks for the owner's key.
+pub(super) fn oldest(name: &Bytes) -> pb::RangeRequest {
+    pb::RangeRequest {
+        key: prefix(name),
+        range_end: prefix_end(name),
+        limit: 1,
+        sort_order: SortOrder::Ascend.into(),
+        sort_target: SortTarget::Create.into(),
+        ..pb::RangeRequest::default()
+    }
+}
+
+/// Asks for the changes of a range from this revision on.
+pub(super) fn changes(key: Bytes, range_end: Bytes, start: i64, filter: Filter) -> Create {
+    let interest = WatchOptions { filter, ..WatchOptions::default() };
+    Create { id: 0, key, range_end, start, interest, progress: false }
+}
+
+/// What the keys of a name begin with.
+pub(super) fn prefix(name: &Bytes) -> Bytes {
+    [name, &b"/"[..]].concat().into()
+}
+
+/// The first key behind them.
+pub(super) fn prefix_end(name: &Bytes) -> Bytes {
+    [name, &b"0"[..]].concat().into()
+}
+
+/// The key of a lease, which Go writes in hexadecimal, with a sign.
+fn own_key(name: &Bytes, lease: i64) -> Bytes {
+    let sign = if lease < 0 { "-" } else { "" };
+    [name, format!("/{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat().into()
+}
+
+fn is_created_at(key: Bytes, revision: i64) -> pb::Compare {
+    use pb::compare::{CompareResult, CompareTarget, TargetUnion};
+    pb::Compare {
+        result: CompareResult::Equal.into(),
+        target: CompareTarget::Create.into(),
+        key,
+        range_end: Bytes::new(),
+        target_union: Some(TargetUnion::CreateRevision(revision)),
+    }
+}
+
+fn ops<const N: usize>(ops: [Op; N]) -> Vec<pb::RequestOp> {
+    ops.map(|op| pb::RequestOp { request: Some(op) }).into()
+}
+
+/// The first key that a range of a transaction found.
+fn found(response: &pb::TxnResponse, place: usize) -> Option<&mvccpb::KeyValue> {
+    match &response.responses.get(place)?.response {
+        Some(OpResponse::ResponseRange(range)) => range.kvs.first(),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_named_as_go_writes_leases() {
+        let name = Bytes::from_static(b"a\xff");
+        let key = |lease| own_key(&name, lease);
+        assert_eq!(key(0x7fff_0a0b), &b"a\xff/7fff0a0b"[..]);
+        assert_eq!(key(-0x2a), &b"a\xff/-2a"[..]);
+        assert_eq!(key(i64::MIN), &b"a\xff/-8000000000000000"[..]);
+        for lease in [1, -1, i64::MIN, i64::MAX] {
+            assert!(prefix(&name) < key(lease) && key(lease) < prefix_end(&name));
+        }
+    }
+}

@@ -1,0 +1,302 @@
+//! A JSON value as the bytes of a message.
+//!
+//! Fields are written in the order in which they come, which every reader of protobuf takes. What etcd's gateway passes over is passed over here, too: unknown fields
+//! and unknown names of enums.
+
+use base64::Engine as _;
+use base64::alphabet::{Alphabet, STANDARD, URL_SAFE};
+use base64::engine::DecodePaddingMode::{RequireCanonical, RequireNone};
+use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
+use detcd_proto::schema::{Field, Kind, Message};
+use prost::encoding::{WireType, encode_key, encode_varint};
+
+use super::tokens::{Token, Tokens};
+
+/// Messages inside messages: more are refused by who decodes the result.
+const DEPTH_MAX: usize = 100;
+
+/// Writes a value that [`super::values`] has found as a message of this type, behind what `out` has already.
+///
+/// # Errors
+/// It does not fit the type. The text is that of Go's `protojson`.
+pub fn encode(value: &[u8], message: &Message, out: &mut Vec<u8>) -> Result<(), String> {
+    Encoder { tokens: Tokens::new(value), out }.message(message, DEPTH_MAX)
+}
+
+struct Encoder<'a> {
+    tokens: Tokens<'a>,
+    out: &'a mut Vec<u8>,
+}
+
+impl Encoder<'_> {
+    fn message(&mut self, message: &Message, depth: usize) -> Result<(), String> {
+        if depth == 0 {
+            return Err("proto: exceeded max recursion depth".to_owned());
+        }
+        if self.tokens.next()? != Token::Object {
+            return Err(self.tokens.unexpected());
+        }
+        let (mut seen, mut groups) = (Vec::new(), Vec::new());
+        while let Token::Text(name) = self.tokens.next()? {
+            let Some(field) = message.fields.iter().find(|field| field.json_name == name || field.name == name) else {
+                self.tokens.skip()?;
+                continue;
+            };
+            let written = self.tokens.written();
+            if seen.contains(&field.number) {
+                return Err(self.tokens.wrong(&format!("duplicate field {written}")));
+            }
+            seen.push(field.number);
+            if self.tokens.peek() == b'n' {
+                self.tokens.skip()?;
+                continue;
+            }
+            if let Some(group) = field.oneof {
+                if groups.contains(&group) {
+                    let what = format!("error parsing {written}, oneof {group} is already set");
+                    return Err(self.tokens.wrong(&what));
+                }
+                groups.push(group);
+            }
+            if field.is_repeated { self.list(field, depth)? } else { self.field(field, depth)? }
+        }
+        Ok(())
+    }
+
+    fn list(&mut self, field: &Field, depth: usize) -> Result<(), String> {
+        if self.tokens.next()? != Token::List {
+            return Err(self.tokens.unexpected());
+        }
+        if matches!(field.kind, Kind::Message(_) | Kind::Text | Kind::Bytes) {
+            while self.tokens.peek() != b']' {
+                self.field(field, depth)?;
+            }
+        } else {
+            // Numbers stand together behind one key.
+            let mut numbers = Vec::new();
+            while self.tokens.peek() != b']' {
+                if let Some(number) = self.number(field)? {
+                    encode_varint(number, &mut numbers);
+                }
+            }
+            if !numbers.is_empty() {
+                encode_key(field.number, WireType::LengthDelimited, self.out);
+                encode_varint(numbers.len() as u64, self.out);
+                self.out.append(&mut numbers);
+            }
+        }
+        self.tokens.next().map(drop)
+    }
+
+    fn field(&mut self, field: &Field, depth: usize) -> Result<(), String> {
+        // What has its default value is not written where nobody could tell.
+        let is_told = field.is_repeated || field.oneof.is_some();
+        match field.kind {
+            Kind::Message(message) => self.with_length(field, |encoder| encoder.message(message, depth - 1)),
+            Kind::Text | Kind::Bytes => {
+                let Token::Text(text) = self.tokens.next()? else { return Err(self.invalid(field)) };
+                if text.is_empty() && !is_told {
+                    return Ok(());
+                }
+                encode_key(field.number, WireType::LengthDelimited, self.out);
+                if matches!(field.kind, Kind::Text) {
+                    encode_varint(text.len() as u64, self.out);
+                    self.out.extend_from_slice(text.as_bytes());
+                    return Ok(());
+                }
+                bytes(&text, self.out).ok_or_else(|| self.invalid(field))
+            }
+            _ => {
+                if let Some(number) = self.number(field)?
+                    && (number != 0 || is_told)
+                {
+                    encode_key(field.number, WireType::Varint, self.out);
+                    encode_varint(number, self.out);
+                }
+                Ok(())
+            }
+        }
+    }
+
+    /// A number, a switch or a name of an enum, as it is written; `None` for a name that nobody knows.
+    fn number(&mut self, field: &Field) -> Result<Option<u64>, String> {
+        let token = self.tokens.next()?;
+        let signed = |number: i64| number.cast_unsigned();
+        let number = match (field.kind, &token) {
+            (Kind::Bool, Token::Bool(is_set)) => Some(u64::from(*is_set)),
+            (Kind::Int32, _) => token.whole::<i32>().map(i64::from).map(signed),
+            (Kind::Int64, _) => token.whole().map(signed),
+            (Kind::Uint32, _) => token.whole::<u32>().map(u64::from),
+            (Kind::Uint64, _) => token.whole(),
+            (Kind::Enum(names), Token::Text(name)) => {
+                let found = names.iter().find(|(known, _)| *known == name);
+                return Ok(found.map(|(_, number)| signed(i64::from(*number))));
+            }
+            (Kind::Enum(_), Token::Number(_)) => token.whole::<i32>().map(i64::from).map(signed),
+            _ => None,
+        };
+        number.map(Some).ok_or_else(|| self.invalid(field))
+    }
+
+    /// Writes something whose length is only known when it is there.
+    fn with_length(
+        &mut self,
+        field: &Field,
+        write: impl FnOnce(&mut Self) -> Result<(), String>,
+    ) -> Result<(), String> {
+        encode_key(field.number, WireType::LengthDelimited, self.out);
+        let start = self.out.len();
+        write(self)?;
+        let mut length = Vec::with_capacity(prost::length_delimiter_len(self.out.len()));
+        encode_varint((self.out.len() - start) as u64, &mut length);
+        self.out.splice(start..start, length);
+        Ok(())
+    }
+
+    fn invalid(&self, field: &Field) -> String {
+        let kind = match field.kind {
+            Kind::Bool => "bool",
+            Kind::Int32 => "int32",
+            Kind::Int64 => "int64",
+            Kind::Uint32 => "uint32",
+            Kind::Uint64 => "uint64",
+            Kind::Text => "string",
+            Kind::Bytes => "bytes",
+            Kind::Enum(_) => "enum",
+            Kind::Message(_) => "message",
+        };
+        let what = format!("invalid value for {kind} field {}: {}", field.json_name, self.tokens.written());
+        self.tokens.wrong(&what)
+    }
+}
+
+/// Go's readers of base64 do not mind bits that are too many.
+const fn reader(alphabet: &Alphabet, is_padded: bool) -> GeneralPurpose {
+    let padding = if is_padded { RequireCanonical } else { RequireNone };
+    let config = GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true).with_decode_padding_mode(padding);
+    GeneralPurpose::new(alphabet, config)
+}
+
+/// By alphabet, then by whether the end is filled up.
+const READERS: [[GeneralPurpose; 2]; 2] =
+    [[reader(&STANDARD, false), reader(&STANDARD, true)], [reader(&URL_SAFE, false), reader(&URL_SAFE, true)]];
+
+/// Writes the bytes that a text stands for, behind their length. As in Go, either alphabet will do, and so will a text that is not filled up.
+fn bytes(text: &str, out: &mut Vec<u8>) -> Option<()> {
+    let is_padded = text.len().is_multiple_of(4);
+    let reader = &READERS[usize::from(text.contains(['-', '_']))][usize::from(is_padded)];
+    let joined;
+    let mut text = text;
+    if text.contains(['\r', '\n']) {
+        joined = text.replace(['\r', '\n'], "");
+        text = &joined;
+    }
+    let length = text.trim_end_matches('=').len() * 3 / 4;
+    encode_varint(length as u64, out);
+    let start = out.len();
+    reader.decode_vec(text, out).ok()?;
+    (out.len() - start == length).then_some(())
+}
+
+#[cfg(test)]
+mod tests {
+    use detcd_proto::etcdserverpb as pb;
+    use detcd_proto::schema::METHODS;
+
+    use super::*;
+
+    fn encoded<T: prost::Message + Default>(method: &str, value: &str) -> Result<T, String> {
+        let method = METHODS.iter().find(|known| known.path.ends_with(method)).expect("a method");
+        let mut bytes = Vec::new();
+        encode(value.as_bytes(), method.input, &mut bytes)?;
+        Ok(T::decode(&bytes[..]).expect("a message"))
+    }
+
+    fn put(value: &str) -> Result<pb::PutRequest, String> {
+        encoded("/Put", value)
+    }
+
+    #[test]
+    fn fields_have_two_names_and_what_is_unknown_is_passed_over() {
+        let expected = pb::RangeRequest {
+            key: "a".into(),
+            range_end: "b".into(),
+            limit: 10,
+            keys_only: true,
+            sort_order: 2,
+            sort_target: 7,
+            ..Default::default()
+        };
+        for value in [
+            r#"{"key":"YQ==","range_end":"Yg","limit":"10","keys_only":true,"sort_order":"DESCEND","sort_target":7}"#,
+            r#"{"sortTarget":7,"what":{"is":["this",{}]},"sortOrder":2,"keysOnly":true,"limit":1e1,"rangeEnd":"Yg==","key":"YQ"}"#,
+        ] {
+            assert_eq!(encoded("/Range", value).as_ref(), Ok(&expected));
+        }
+        let value = r#"{"key":null,"limit":0,"count_only":false,"sort_order":"descend"}"#;
+        assert_eq!(encoded("/Range", value), Ok(pb::RangeRequest::default()));
+    }
+
+    #[test]
+    fn bytes_come_in_either_alphabet_and_with_breaks() {
+        for (value, expected) in [
+            ("-_-_", &[0xfb, 0xff, 0xbf][..]),
+            ("+/+/", &[0xfb, 0xff, 0xbf]),
+            ("YW\\nJj\\r\\n", b"abc"),
+            ("YR", b"a"),
+            ("", b""),
+        ] {
+            let put = put(&format!("{{\"key\":\"{value}\"}}"));
+            assert_eq!(put.map(|put| put.key), Ok(bytes::Bytes::copy_from_slice(expected)), "{value}");
+        }
+        for value in ["YQ=", "Y", "a+_b", "YQ==YQ==", "====", "é"] {
+            assert!(put(&format!("{{\"key\":\"{value}\"}}")).is_err(), "{value}");
+        }
+    }
+
+    #[test]
+    fn errors_are_gos() {
+        for (value, expected) in [
+            (r#"{"key":5}"#, "proto: (line 1:8): invalid value for bytes field key: 5"),
+            ("{\n\"value\": \"*\"}", "proto: (line 2:10): invalid value for bytes field value: \"*\""),
+            (r#"{"prev_kv":"true"}"#, "proto: (line 1:12): invalid value for bool field prevKv: \"true\""),
+            (r#"{"lease":1.5}"#, "proto: (line 1:10): invalid value for int64 field lease: 1.5"),
+            (r#"{"lease":{}}"#, "proto: (line 1:10): invalid value for int64 field lease: {"),
+            (r#"{"key":"","key":""}"#, "proto: (line 1:11): duplicate field \"key\""),
+            ("[]", "proto: syntax error (line 1:1): unexpected token ["),
+            ("null", "proto: syntax error (line 1:1): unexpected token null"),
+        ] {
+            assert_eq!(put(value), Err(expected.to_owned()), "{value}");
+        }
+        let twice = r#"{"create_request":{},"cancel_request":{}}"#;
+        let expected = "proto: (line 1:22): error parsing \"cancel_request\", oneof etcdserverpb.WatchRequest.request_union is already set";
+        assert_eq!(encoded::<pb::WatchRequest>("/Watch", twice), Err(expected.to_owned()));
+        let list = encoded::<pb::MemberAddRequest>("/MemberAdd", r#"{"peerURLs":"http://a"}"#);
+        assert_eq!(list, Err("proto: syntax error (line 1:13): unexpected token \"http://a\"".to_owned()));
+    }
+
+    #[test]
+    fn messages_are_in_messages_up_to_a_bound() {
+        let nested = |depth: usize| {
+            let open = r#"{"success":[{"request_txn":"#.repeat(depth);
+            encoded::<pb::TxnRequest>("/Txn", &format!("{open}{{}}{}", "}]}".repeat(depth)))
+        };
+        let txn = nested(49).expect("as deep as it may be");
+        assert_eq!(txn.success.len(), 1);
+        assert_eq!(nested(50), Err("proto: exceeded max recursion depth".to_owned()));
+    }
+
+    #[test]
+    fn watches_keep_what_is_zero_in_a_group_and_numbers_in_a_row() {
+        let value = r#"{"create_request":{"key":"YQ==","filters":["NOPUT","NONE",1]}}"#;
+        let Some(pb::watch_request::RequestUnion::CreateRequest(create)) =
+            encoded::<pb::WatchRequest>("/Watch", value).expect("a watch").request_union
+        else {
+            panic!("no creation");
+        };
+        assert_eq!(create.filters, [0, 1]);
+        let value = r#"{"compare":[{"version":"0","result":"GREATER"}]}"#;
+        let txn = encoded::<pb::TxnRequest>("/Txn", value).expect("a transaction");
+        assert_eq!(txn.compare[0].target_union, Some(pb::compare::TargetUnion::Version(0)));
+    }
+}

@@ -1,0 +1,228 @@
+//! One life of a member that has booted: its parts begin, it publishes itself, serves, and ends in order. The binary and the simulator live it alike, so that the end is played, too.
+//!
+//! Clients are served only after the member has published itself. At the end it first hands over what others can go on with, while it still serves: the leadership, and what leases have left. Then go
+//! the clients, the driver, the other members, the parts that write, and last the lock on the data directory.
+
+use std::io;
+use std::time::Duration;
+
+use detcd_io::disk::Disk;
+use detcd_io::driver;
+use detcd_io::fault::Fault;
+use detcd_io::peer::snapshot_receiver::SnapshotReceiver;
+use detcd_io::store::backend::Backend;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::{JoinError, JoinHandle};
+
+use crate::cluster::{election, publish};
+use crate::compose::{Assembled, SnapshotWorkers};
+use crate::config::{Config, Features};
+use crate::context::ServerContext;
+use crate::corruption::at_start::{self, Inconsistent};
+use crate::corruption::periodic::{self, Comparison};
+use crate::maintenance::{auto_compact, first_defragment};
+
+/// How long clients may take to their end where nobody works for them any more: answers that are on their way.
+const LAST_ANSWERS: Duration = Duration::from_millis(500);
+
+/// What is around a member: its threads, its clients, other members, and whoever tells it to end.
+pub trait Host<B: Backend>: Send {
+    /// What tells a member to end.
+    type Signal: Send;
+
+    /// Runs a part that works with files, which may block its thread.
+    ///
+    /// # Errors
+    /// There is no room for it.
+    fn run_blocking(&mut self, name: &str, part: impl Future<Output = ()> + Send + 'static) -> io::Result<()>;
+
+    /// Waits until the member is told to end. May be given up and asked again.
+    fn signal(&mut self) -> impl Future<Output = Self::Signal> + Send;
+
+    /// Serves clients from now on.
+    fn serve(&mut self, member: &ServerContext<B>);
+
+    /// Lets no more requests in, and waits for those that are there. Given up when it takes too long, or nobody is left to answer them.
+    fn drain(&mut self) -> impl Future<Output = ()> + Send;
+
+    /// Waits until other members have heard the driver's last words, and leaves them.
+    fn disconnect(&mut self) -> impl Future<Output = ()> + Send;
+}
+
+/// How a life ended well.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Ended<S> {
+    /// The member was told to end.
+    Signal(S),
+    /// It was removed from the cluster.
+    Removed,
+    /// A leader sent it a store, on which it starts again.
+    Installing,
+}
+
+/// How it ended otherwise.
+#[derive(Debug)]
+pub enum Failure {
+    /// The machine failed.
+    Fault(Fault),
+    /// The process did.
+    Process(io::Error),
+    /// The member holds other data than its cluster, and was asked not to start then.
+    Inconsistent(Inconsistent),
+}
+
+/// What decides how long a life lasts.
+struct Engine {
+    driver: JoinHandle<Result<driver::Ended, Fault>>,
+    faults: mpsc::Receiver<Fault>,
+    stop: oneshot::Sender<()>,
+}
+
+/// Runs the parts of a member, and `receiver`, until somebody or something ends it.
+///
+/// # Errors
+/// The machine or the process failed. The member ended in order as far as it could.
+pub async fn live<D: Disk, B: Backend, H: Host<B>>(
+    parts: Assembled<D, B>,
+    receiver: SnapshotReceiver<D>,
+    config: &Config,
+    host: &mut H,
+) -> Result<Ended<H::Signal>, Failure> {
+    if config.features.compares_at_start {
+        tokio::select! {
+            biased;
+            signal = host.signal() => return Ok(Ended::Signal(signal)),
+            compared = at_start::check(&parts.member) => compared.map_err(Failure::Inconsistent)?,
+        }
+    }
+    let Assembled { driver, writer, committer, snapshot_workers, compactor, fanout, lessor, .. } = parts;
+    let SnapshotWorkers { copier, installer, snapshot_sender } = snapshot_workers;
+    let writing = [
+        run_to_end(host, "detcd-wal", writer.run())?,
+        run_to_end(host, "detcd-store", committer.run())?,
+        run_to_end(host, "detcd-install", installer.run())?,
+    ];
+    // These end with those who ask them, and have nothing to bring to an end.
+    host.run_blocking("detcd-copy", copier.run()).map_err(Failure::Process)?;
+    host.run_blocking("detcd-receiver", receiver.run()).map_err(Failure::Process)?;
+    let driver = tokio::spawn(driver.run());
+    tokio::spawn(compactor.run());
+    tokio::spawn(snapshot_sender.run());
+    tokio::spawn(fanout.run());
+    // Ends by itself once the driver is gone.
+    tokio::spawn(lessor.run());
+    let engine = Engine { driver, faults: parts.faults, stop: parts.stop };
+    let ended = serve(&parts.member, engine, config, host).await;
+    // The driver is gone, and with it the other ends of their queues.
+    for part in writing {
+        let _ = part.await;
+    }
+    drop(parts.claim);
+    ended
+}
+
+/// Runs a part that blocks. What it answers with ends when the part does.
+fn run_to_end<B: Backend>(
+    host: &mut impl Host<B>,
+    name: &str,
+    part: impl Future<Output = ()> + Send + 'static,
+) -> Result<oneshot::Receiver<()>, Failure> {
+    let (running, ended) = oneshot::channel::<()>();
+    let part = async move {
+        let _running = running;
+        part.await;
+    };
+    host.run_blocking(name, part).map_err(Failure::Process)?;
+    Ok(ended)
+}
+
+/// From the first word to the others to the driver's end.
+async fn serve<B: Backend, H: Host<B>>(
+    member: &ServerContext<B>,
+    mut engine: Engine,
+    config: &Config,
+    host: &mut H,
+) -> Result<Ended<H::Signal>, Failure> {
+    let client_urls: Vec<String> = config.urls.advertise_client.iter().map(ToString::to_string).collect();
+    let publishing = publish::publish(member, &client_urls);
+    tokio::pin!(publishing);
+    if config.raft.initial_election_tick_advance {
+        let (waiting, raft) = (member.clone(), config.raft.clone());
+        tokio::spawn(async move { election::advance(&waiting, raft).await });
+    }
+    let (mut is_published, mut is_gone) = (false, false);
+    let ended = loop {
+        tokio::select! {
+            biased;
+            ended = &mut engine.driver => {
+                is_gone = true;
+                break ended_by_itself(ended);
+            }
+            Some(fault) = engine.faults.recv() => break Err(Failure::Fault(fault)),
+            signal = host.signal() => break Ok(Ended::Signal(signal)),
+            () = &mut publishing, if !is_published => {
+                is_published = true;
+                host.serve(member);
+                look_after(member, config);
+            }
+        }
+    };
+    let mut patience = LAST_ANSWERS;
+    if let Ok(Ended::Signal(_)) = &ended {
+        member.retire().await;
+        // Watch streams are served as long as requests may wait, as etcd does.
+        patience = member.limits().timeout;
+    }
+    let mut last = Ok(());
+    tokio::select! {
+        biased;
+        _ = tokio::time::timeout(patience, host.drain()) => {}
+        // What clients still wait for will not come.
+        ended = &mut engine.driver, if !is_gone => {
+            is_gone = true;
+            last = outcome(ended).map(drop);
+        }
+    }
+    // If it still leads, there is no transferee, and the next leader may be its own next life.
+    member.remember_leases().await;
+    drop(engine.stop);
+    if !is_gone {
+        last = outcome(engine.driver.await).map(drop);
+    }
+    host.disconnect().await;
+    ended.and_then(|ended| last.map(|()| ended))
+}
+
+/// Begins what a member does for itself and its cluster once it serves.
+fn look_after<B: Backend>(member: &ServerContext<B>, config: &Config) {
+    if let Some(retention) = config.store.retention {
+        tokio::spawn(auto_compact::run(member.clone(), retention));
+    }
+    if let Some(free_bytes) = config.store.defragment_free_bytes {
+        tokio::spawn(first_defragment::run(member.clone(), free_bytes));
+    }
+    let Features { compares_data, compares_compactions, .. } = config.features;
+    for (pause, comparison) in [(compares_data, Comparison::Data), (compares_compactions, Comparison::Compactions)] {
+        if let Some(pause) = pause {
+            tokio::spawn(periodic::run(member.clone(), comparison, pause));
+        }
+    }
+    let deciding = member.clone();
+    tokio::spawn(async move { publish::decide_versions(&deciding).await });
+}
+
+fn outcome(ended: Result<Result<driver::Ended, Fault>, JoinError>) -> Result<driver::Ended, Failure> {
+    ended.map_err(|error| Failure::Process(io::Error::other(error)))?.map_err(Failure::Fault)
+}
+
+/// What the driver's end means to its member, if nobody told it to end.
+fn ended_by_itself<S>(ended: Result<Result<driver::Ended, Fault>, JoinError>) -> Result<Ended<S>, Failure> {
+    match outcome(ended)? {
+        driver::Ended::Removed => {
+            tracing::warn!("the data-dir used by this member must be removed");
+            Ok(Ended::Removed)
+        }
+        driver::Ended::Installing => Ok(Ended::Installing),
+        driver::Ended::Stopped => Err(Failure::Fault(Fault::Gone("the driver"))),
+    }
+}

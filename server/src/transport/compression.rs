@@ -1,0 +1,274 @@
+//! Messages of gRPC that come packed by gzip: unpacked before a service sees them, and its answers packed in turn, as gRPC's Go server does.
+//!
+//! Bounds: packed or not, no message is larger than others may be; and no step works on more than [`STEP`] bytes, so that a large message holds up nobody else.
+
+use std::io::{Read as _, Write as _};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use axum::body::{Body, HttpBody};
+use axum::http::{HeaderValue, Request, Response};
+use bytes::buf::Reader;
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use flate2::Compression;
+use flate2::bufread::GzDecoder;
+use flate2::write::GzEncoder;
+use http_body::Frame;
+use tonic::Status;
+
+const ENCODING: &str = "grpc-encoding";
+const GZIP: &[u8] = b"gzip";
+/// A byte that says whether the message is packed, and four for its length.
+const PREFIX: usize = 5;
+const STEP: usize = 64 << 10;
+
+/// Unpacks a request that is packed, each message up to so many bytes. Says whether it was: then the answer is to be packed, too.
+pub(crate) fn unpack(request: &mut Request<Body>, bytes_max: usize) -> bool {
+    let is_packed = request.headers().get(ENCODING).is_some_and(|encoding| encoding.as_bytes() == GZIP);
+    if is_packed {
+        request.headers_mut().remove(ENCODING);
+        let body = std::mem::take(request.body_mut());
+        let by = Unpacking { waiting: BytesMut::new(), message: None, bytes_max };
+        *request.body_mut() = Body::new(Converted { body, by });
+    }
+    is_packed
+}
+
+/// Packs the messages of an answer.
+pub(crate) fn pack(mut response: Response<Body>) -> Response<Body> {
+    response.headers_mut().insert(ENCODING, HeaderValue::from_static("gzip"));
+    let by = Packing { waiting: Bytes::new(), prefix: BytesMut::new(), message: None };
+    response.map(|body| Body::new(Converted { body, by }))
+}
+
+/// A body whose messages are packed or unpacked on their way.
+struct Converted<C> {
+    body: Body,
+    by: C,
+}
+
+/// Packs or unpacks messages, step by step.
+trait Converter: Unpin {
+    /// Takes more of the body. Nothing is left of what came before.
+    fn take(&mut self, data: Bytes);
+
+    /// One step; nothing if more has to come first.
+    fn advance(&mut self) -> Result<Option<Step>, Status>;
+
+    /// What is left when the body ends: a part of a message. Who reads it says so.
+    fn rest(&mut self) -> Bytes;
+}
+
+/// What a step came to.
+enum Step {
+    /// Others have their turn, then it goes on.
+    More,
+    /// A message with its prefix.
+    Done(Bytes),
+}
+
+impl<C: Converter> HttpBody for Converted<C> {
+    type Data = Bytes;
+    type Error = axum::BoxError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::BoxError>>> {
+        loop {
+            match self.by.advance()? {
+                Some(Step::Done(message)) => return Poll::Ready(Some(Ok(Frame::data(message)))),
+                Some(Step::More) => {
+                    context.waker().wake_by_ref();
+                    return Poll::Pending;
+                }
+                None => {}
+            }
+            match ready!(Pin::new(&mut self.body).poll_frame(context)?) {
+                None => {
+                    let rest = self.by.rest();
+                    return Poll::Ready((!rest.is_empty()).then(|| Ok(Frame::data(rest))));
+                }
+                Some(frame) => match frame.into_data() {
+                    Ok(data) => self.by.take(data),
+                    Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
+                },
+            }
+        }
+    }
+}
+
+/// For a body on its way in.
+struct Unpacking {
+    /// What has come of the next message.
+    waiting: BytesMut,
+    /// The one that is being unpacked.
+    message: Option<(GzDecoder<Reader<Bytes>>, Vec<u8>)>,
+    bytes_max: usize,
+}
+
+impl Converter for Unpacking {
+    fn take(&mut self, data: Bytes) {
+        self.waiting.extend_from_slice(&data);
+    }
+
+    fn rest(&mut self) -> Bytes {
+        self.waiting.split().freeze()
+    }
+
+    fn advance(&mut self) -> Result<Option<Step>, Status> {
+        if let Some((decoder, unpacked)) = &mut self.message {
+            let read = decoder.by_ref().take(STEP as u64).read_to_end(unpacked);
+            let read =
+                read.map_err(|error| Status::internal(format!("grpc: failed to decompress the message: {error}")))?;
+            if self.bytes_max < unpacked.len() {
+                let max = self.bytes_max;
+                let text = format!("grpc: received message after decompression larger than max {max}");
+                return Err(Status::resource_exhausted(text));
+            }
+            if read == STEP {
+                return Ok(Some(Step::More));
+            }
+            let message = with_prefix(0, &std::mem::take(unpacked))?;
+            self.message = None;
+            return Ok(Some(Step::Done(message)));
+        }
+        let Some(prefix) = self.waiting.first_chunk::<PREFIX>() else { return Ok(None) };
+        let [flag, length @ ..] = *prefix;
+        let length = u32::from_be_bytes(length) as usize;
+        if self.bytes_max < length {
+            let text = format!("grpc: received message larger than max ({length} vs. {})", self.bytes_max);
+            return Err(Status::resource_exhausted(text));
+        }
+        if self.waiting.len() < PREFIX + length {
+            return Ok(None);
+        }
+        let message = self.waiting.split_to(PREFIX + length).freeze();
+        if flag == 0 {
+            return Ok(Some(Step::Done(message)));
+        }
+        self.message = Some((GzDecoder::new(message.slice(PREFIX..).reader()), Vec::new()));
+        Ok(Some(Step::More))
+    }
+}
+
+fn with_prefix(flag: u8, message: &[u8]) -> Result<Bytes, Status> {
+    let length =
+        u32::try_from(message.len()).map_err(|_| Status::resource_exhausted("grpc: the message is too large"))?;
+    let mut out = BytesMut::with_capacity(PREFIX + message.len());
+    out.put_u8(flag);
+    out.put_u32(length);
+    out.extend_from_slice(message);
+    Ok(out.freeze())
+}
+
+/// For a body on its way out.
+struct Packing {
+    /// What was not looked at yet.
+    waiting: Bytes,
+    prefix: BytesMut,
+    /// The message that is being packed, and how much of it is still to come.
+    message: Option<(GzEncoder<Vec<u8>>, usize)>,
+}
+
+impl Converter for Packing {
+    fn take(&mut self, data: Bytes) {
+        self.waiting = data;
+    }
+
+    fn rest(&mut self) -> Bytes {
+        std::mem::take(&mut self.waiting)
+    }
+
+    fn advance(&mut self) -> Result<Option<Step>, Status> {
+        if self.message.is_none() {
+            let more = (PREFIX - self.prefix.len()).min(self.waiting.len());
+            self.prefix.extend_from_slice(&self.waiting.split_to(more));
+            let Some(prefix) = self.prefix.first_chunk::<PREFIX>() else { return Ok(None) };
+            let [_, length @ ..] = *prefix;
+            let prefix = self.prefix.split().freeze();
+            match u32::from_be_bytes(length) as usize {
+                // Packed, nothing would be more.
+                0 => return Ok(Some(Step::Done(prefix))),
+                length => self.message = Some((GzEncoder::new(Vec::new(), Compression::default()), length)),
+            }
+        }
+        let Some((encoder, left)) = &mut self.message else { return Ok(None) };
+        if self.waiting.is_empty() {
+            return Ok(None);
+        }
+        let part = self.waiting.split_to(STEP.min(*left).min(self.waiting.len()));
+        encoder.write_all(&part)?;
+        *left -= part.len();
+        if 0 < *left {
+            return Ok(Some(Step::More));
+        }
+        let packed = self.message.take().map(|(encoder, _)| encoder.finish()).transpose()?.unwrap_or_default();
+        with_prefix(1, &packed).map(|message| Some(Step::Done(message)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use futures_util::stream;
+    use http_body_util::{BodyExt as _, StreamBody};
+
+    use super::*;
+
+    fn message(flag: u8, bytes: &[u8]) -> Vec<u8> {
+        with_prefix(flag, bytes).unwrap().to_vec()
+    }
+
+    fn gzip(bytes: &[u8]) -> Vec<u8> {
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
+        encoder.write_all(bytes).unwrap();
+        encoder.finish().unwrap()
+    }
+
+    /// A body that comes in pieces of this size.
+    fn body(bytes: &[u8], size: usize) -> Body {
+        let pieces: Vec<Result<_, io::Error>> =
+            bytes.chunks(size).map(|piece| Ok(Frame::data(Bytes::copy_from_slice(piece)))).collect();
+        Body::new(StreamBody::new(stream::iter(pieces)))
+    }
+
+    async fn unpacked(sent: &[u8], size: usize, bytes_max: usize) -> Result<Vec<u8>, Status> {
+        let mut request = Request::new(body(sent, size));
+        request.headers_mut().insert(ENCODING, HeaderValue::from_static("gzip"));
+        assert!(unpack(&mut request, bytes_max) && request.headers().is_empty());
+        let body = request.into_body().collect().await;
+        body.map(|body| body.to_bytes().to_vec()).map_err(|error| Status::from_error(error.into()))
+    }
+
+    #[tokio::test]
+    async fn messages_are_the_same_whatever_the_pieces_and_on_the_way_back() {
+        let large: Vec<u8> = (0..3 * STEP as u32).flat_map(|number| (number % 977).to_be_bytes()).collect();
+        let messages = [&b"one"[..], b"", &large, b"four"];
+        let plain: Vec<u8> = messages.iter().flat_map(|bytes| message(0, bytes)).collect();
+        let packed: Vec<u8> = messages.iter().flat_map(|bytes| message(1, &gzip(bytes))).collect();
+        for size in [1, 7, 4_096, usize::MAX] {
+            assert!(unpacked(&packed, size, large.len()).await.unwrap() == plain, "{size}");
+            let answer = pack(Response::new(body(&plain, size)));
+            assert_eq!(answer.headers()[ENCODING], "gzip");
+            let sent = answer.into_body().collect().await.unwrap().to_bytes();
+            assert!(sent.len() < large.len() / 2, "it is smaller");
+            assert!(unpacked(&sent, size, large.len()).await.unwrap() == plain, "{size}");
+        }
+        assert_eq!(unpacked(&plain, 9, large.len()).await.unwrap(), plain, "not every message has to be packed");
+    }
+
+    #[tokio::test]
+    async fn a_small_message_cannot_become_a_large_one() {
+        let bomb = message(1, &gzip(&vec![0; 100 << 20]));
+        assert!(bomb.len() < 200_000, "{}", bomb.len());
+        let refused = unpacked(&bomb, 4_096, 1 << 20).await.unwrap_err();
+        let expected = "grpc: received message after decompression larger than max 1048576";
+        assert_eq!((refused.code(), refused.message()), (tonic::Code::ResourceExhausted, expected));
+        let refused = unpacked(&message(1, &[7; 1_000]), 4_096, 999).await.unwrap_err();
+        assert_eq!(refused.message(), "grpc: received message larger than max (1000 vs. 999)");
+        let refused = unpacked(&message(1, b"this is no gzip"), 4_096, 999).await.unwrap_err();
+        assert_eq!(refused.code(), tonic::Code::Internal);
+    }
+}

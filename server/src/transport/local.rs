@@ -1,0 +1,69 @@
+//! Sockets in the file system: for those on this machine, as `unix://` and `unixs://` name them.
+//!
+//! Invariant: nothing is removed from the file system but sockets at which nobody listens, and the own one.
+
+use std::io;
+use std::os::unix::fs::FileTypeExt as _;
+use std::path::{Path, PathBuf};
+
+use socket2::{Domain, SockAddr, Socket, Type};
+use tokio::net::UnixListener;
+
+/// A path at which somebody listens. Dropped, it is free again.
+#[derive(Debug)]
+pub(crate) struct LocalListener {
+    pub(crate) socket: UnixListener,
+    path: PathBuf,
+}
+
+impl Drop for LocalListener {
+    fn drop(&mut self) {
+        if let Err(error) = std::fs::remove_file(&self.path) {
+            tracing::debug!(path = %self.path.display(), %error, "the socket was gone already");
+        }
+    }
+}
+
+/// Listens at a path. A socket that somebody has left there is replaced.
+pub(crate) fn listen(path: &Path) -> io::Result<LocalListener> {
+    if is_left_over(path)? {
+        std::fs::remove_file(path)?;
+    }
+    Ok(LocalListener { socket: UnixListener::bind(path)?, path: path.to_owned() })
+}
+
+/// Whether a socket lies there at which nobody listens.
+fn is_left_over(path: &Path) -> io::Result<bool> {
+    match std::fs::symlink_metadata(path) {
+        Ok(found) if !found.file_type().is_socket() => return Ok(false),
+        Ok(_) => {}
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        Err(error) => return Err(error),
+    }
+    let caller = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+    // Whoever listens and is busy is there, too.
+    caller.set_nonblocking(true)?;
+    let called = caller.connect(&SockAddr::unix(path)?);
+    Ok(called.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_socket_that_was_left_is_replaced() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("socket");
+        let first = listen(&path).unwrap();
+        assert_eq!(listen(&path).unwrap_err().kind(), io::ErrorKind::AddrInUse);
+        drop(first);
+        assert!(!path.exists(), "who ends takes it away");
+        drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
+        assert!(path.exists(), "who is killed leaves it");
+        drop(listen(&path).unwrap());
+        std::fs::write(&path, "a file").unwrap();
+        assert_eq!(listen(&path).unwrap_err().kind(), io::ErrorKind::AddrInUse);
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), "a file");
+    }
+}

@@ -1,0 +1,203 @@
+//! Clients that ping too often are sent away, by the rules of gRPC's Go server (`--grpc-keepalive-min-time`).
+//!
+//! The HTTP/2 library answers pings by itself and tells nobody, so the frames are followed here, by their heads alone.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+const DATA: u8 = 0;
+const HEADERS: u8 = 1;
+const PING: u8 = 6;
+const GOAWAY: u8 = 7;
+const ACK: u8 = 1;
+const ENHANCE_YOUR_CALM: u32 = 11;
+/// What clients of gRPC look for before they ping less often.
+const TOO_MANY: &[u8] = b"too_many_pings";
+
+/// Without an open stream a client may ping as seldom as this.
+const IDLE: Duration = Duration::from_secs(2 * 60 * 60);
+/// Pings that came too early, before the client has to go.
+const STRIKES_MAX: u8 = 2;
+
+/// The pings of one connection.
+#[derive(Debug)]
+pub(super) struct Pings {
+    least: Duration,
+    /// How much of the preface has come; without one this is not HTTP/2.
+    preface: Option<usize>,
+    received: Frames,
+    sent: Frames,
+    last_stream: u32,
+    last_at: Option<Instant>,
+    strikes: u8,
+    /// Whether the client got an answer, or a part of one, since its last ping.
+    was_served: bool,
+}
+
+/// Where the frames of one direction begin.
+#[derive(Debug, Default)]
+struct Frames {
+    head: [u8; 9],
+    seen: usize,
+    payload_left: usize,
+}
+
+impl Frames {
+    /// Calls `each` with the kind, the flags and the stream of every frame that begins in these bytes.
+    fn follow(&mut self, mut bytes: &[u8], mut each: impl FnMut(u8, u8, u32)) {
+        while !bytes.is_empty() {
+            let payload = self.payload_left.min(bytes.len());
+            self.payload_left -= payload;
+            bytes = &bytes[payload..];
+            let more = (self.head.len() - self.seen).min(bytes.len());
+            self.head[self.seen..self.seen + more].copy_from_slice(&bytes[..more]);
+            self.seen += more;
+            bytes = &bytes[more..];
+            if self.seen == self.head.len() {
+                let [a, b, c, kind, flags, stream @ ..] = self.head;
+                self.payload_left = u32::from_be_bytes([0, a, b, c]) as usize;
+                self.seen = 0;
+                each(kind, flags, u32::from_be_bytes(stream));
+            }
+        }
+    }
+
+    const fn is_between(&self) -> bool {
+        self.seen == 0 && self.payload_left == 0
+    }
+}
+
+impl Pings {
+    /// Streams may be pinged for as often as this.
+    pub(super) fn new(least: Duration) -> Self {
+        Self {
+            least,
+            preface: Some(0),
+            received: Frames::default(),
+            sent: Frames::default(),
+            last_stream: 0,
+            last_at: None,
+            strikes: 0,
+            was_served: false,
+        }
+    }
+
+    /// Looks at what the client has sent while it had so many streams open. What it is told if it has to go.
+    pub(super) fn on_received(&mut self, mut bytes: &[u8], streams: usize) -> Option<Bytes> {
+        let seen = self.preface?;
+        if seen < PREFACE.len() {
+            let (part, rest) = bytes.split_at((PREFACE.len() - seen).min(bytes.len()));
+            let is_preface = PREFACE[seen..].starts_with(part);
+            self.preface = is_preface.then_some(seen + part.len());
+            bytes = rest;
+        }
+        self.preface?;
+        let (mut pings, mut last_stream) = (0, self.last_stream);
+        self.received.follow(bytes, |kind, flags, stream| match kind {
+            PING if flags & ACK == 0 => pings += 1,
+            HEADERS => last_stream = last_stream.max(stream),
+            _ => {}
+        });
+        self.last_stream = last_stream;
+        (0..pings).for_each(|_| self.on_ping(streams, Instant::now()));
+        // In the middle of a frame nothing can be said; the next ping tries again.
+        (STRIKES_MAX < self.strikes && self.sent.is_between()).then(|| self.farewell())
+    }
+
+    /// Looks at what the client is sent.
+    pub(super) fn on_sent(&mut self, bytes: &[u8]) {
+        if self.preface.is_some() {
+            let was_served = &mut self.was_served;
+            self.sent.follow(bytes, |kind, _, _| *was_served |= matches!(kind, DATA | HEADERS));
+        }
+    }
+
+    fn on_ping(&mut self, streams: usize, now: Instant) {
+        let last = self.last_at.replace(now);
+        if std::mem::take(&mut self.was_served) {
+            self.strikes = 0;
+            return;
+        }
+        let least = if streams == 0 { IDLE } else { self.least };
+        if last.is_some_and(|last| now < last + least) {
+            self.strikes = self.strikes.saturating_add(1);
+        }
+    }
+
+    fn farewell(&self) -> Bytes {
+        let payload = [&self.last_stream.to_be_bytes()[..], &ENHANCE_YOUR_CALM.to_be_bytes(), TOO_MANY].concat();
+        let length = u8::try_from(payload.len()).expect("it is short");
+        [&[0, 0, length, GOAWAY, 0, 0, 0, 0, 0][..], &payload].concat().into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MINUTE: Duration = Duration::from_secs(60);
+
+    fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+        let mut bytes = (payload.len() as u32).to_be_bytes()[1..].to_vec();
+        bytes.extend([kind, flags]);
+        bytes.extend(stream.to_be_bytes());
+        bytes.extend(payload);
+        bytes
+    }
+
+    fn ping() -> Vec<u8> {
+        frame(PING, 0, 0, &[7; 8])
+    }
+
+    #[test]
+    fn who_pings_too_often_is_sent_away_whatever_the_pieces() {
+        let sent = [PREFACE.to_vec(), frame(HEADERS, 4, 5, b"head"), ping(), ping(), ping()].concat();
+        for size in [1, 2, 9, 10, 1000] {
+            let mut pings = Pings::new(MINUTE);
+            assert!(sent.chunks(size).all(|part| pings.on_received(part, 1).is_none()), "three are forgiven");
+            let farewell = pings.on_received(&ping(), 1).expect("the fourth is too many");
+            let expected = frame(GOAWAY, 0, 0, b"\0\0\0\x05\0\0\0\x0btoo_many_pings");
+            assert_eq!(farewell, expected);
+        }
+    }
+
+    #[test]
+    fn who_is_served_or_patient_stays() {
+        let mut served = Pings::new(MINUTE);
+        assert!(served.on_received(PREFACE, 1).is_none());
+        for _ in 0..10 {
+            served.on_sent(&frame(DATA, 0, 1, b"an event"));
+            assert!(served.on_received(&ping(), 1).is_none());
+        }
+        // Answers to pings are no service, and acknowledgements no pings.
+        served.on_sent(&frame(PING, ACK, 0, &[7; 8]));
+        assert!((0..10).all(|_| served.on_received(&frame(PING, ACK, 0, &[7; 8]), 1).is_none()));
+        assert!((0..2).all(|_| served.on_received(&ping(), 1).is_none()));
+        assert!(served.on_received(&ping(), 1).is_some());
+
+        let (mut patient, begin) = (Pings::new(MINUTE), Instant::now());
+        (0..10).for_each(|round| patient.on_ping(1, begin + round * MINUTE));
+        assert_eq!(patient.strikes, 0);
+        (10..13).for_each(|round| patient.on_ping(0, begin + round * MINUTE));
+        assert_eq!(patient.strikes, 3, "without a stream it has no reason to");
+    }
+
+    #[test]
+    fn nothing_is_said_inside_a_frame_or_to_those_who_speak_http1() {
+        let mut pings = Pings::new(MINUTE);
+        assert!(pings.on_received(PREFACE, 1).is_none());
+        let data = frame(HEADERS, 0, 1, b"a long answer");
+        let (begin, end) = data.split_at(12);
+        pings.on_sent(begin);
+        pings.was_served = false;
+        assert!((0..5).all(|_| pings.on_received(&ping(), 1).is_none()));
+        pings.on_sent(end);
+        assert!(pings.on_received(&ping(), 1).is_some());
+
+        let mut plain = Pings::new(MINUTE);
+        assert!(plain.on_received(b"PUT /x HTTP/1.1\r\n\r\n", 1).is_none());
+        assert!((0..5).all(|_| plain.on_received(&ping(), 1).is_none()));
+    }
+}

@@ -1,0 +1,95 @@
+//! Handshakes that came to nothing: counted by cause, and told in the log without flooding it.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
+
+use detcd_io::stats::add;
+use detcd_server::log::repeats::Repeats;
+use rustls::{CertificateError, Error};
+
+use super::address::Elsewhere;
+use super::verify::NotAllowed;
+
+/// Addresses with a cause that the log tells in a while.
+const TOLD_MAX: usize = 256;
+
+/// Why a handshake came to nothing, as the metric has it.
+const CAUSES: [&str; 12] = [
+    "disconnected",
+    "timeout",
+    "no certificate",
+    "unknown authority",
+    "expired",
+    "revoked",
+    "not allowed",
+    "wrong address",
+    "other certificate error",
+    "refused by the client",
+    "no common version or cipher",
+    "no TLS",
+];
+
+/// The failures of one port.
+#[derive(Debug)]
+pub(crate) struct Failures {
+    /// Whose port it is: `client` or `peer`.
+    pub(crate) port: &'static str,
+    counts: [AtomicU64; CAUSES.len()],
+    told: Mutex<Repeats<(IpAddr, &'static str)>>,
+}
+
+impl Failures {
+    pub(super) fn new(port: &'static str) -> Self {
+        Self { port, counts: Default::default(), told: Mutex::new(Repeats::new(TOLD_MAX)) }
+    }
+
+    /// How many there were of each cause.
+    pub(crate) fn counts(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        CAUSES.into_iter().zip(&self.counts).map(|(cause, count)| (cause, count.load(Ordering::Relaxed)))
+    }
+
+    /// One more.
+    pub(super) fn add(&self, from: SocketAddr, error: &io::Error) {
+        let cause = cause(error);
+        if let Some(place) = CAUSES.iter().position(|known| *known == cause) {
+            add(&self.counts[place], 1);
+        }
+        // Probes connect and go away.
+        if cause == "disconnected" {
+            tracing::debug!(port = self.port, %from, %error, "rejected connection");
+        } else if self.may_tell(from.ip(), cause) {
+            tracing::warn!(port = self.port, %from, cause, %error, "rejected connection");
+        }
+    }
+
+    fn may_tell(&self, from: IpAddr, cause: &'static str) -> bool {
+        self.told.lock().unwrap_or_else(PoisonError::into_inner).may_tell((from, cause))
+    }
+}
+
+/// The cause of a failed handshake: one of [`CAUSES`].
+fn cause(error: &io::Error) -> &'static str {
+    if error.kind() == io::ErrorKind::TimedOut {
+        return "timeout";
+    }
+    let Some(inner) = error.get_ref() else { return "disconnected" };
+    if inner.is::<Elsewhere>() {
+        return "wrong address";
+    }
+    match inner.downcast_ref::<Error>() {
+        Some(Error::NoCertificatesPresented) => "no certificate",
+        Some(Error::InvalidCertificate(error)) => match error {
+            CertificateError::UnknownIssuer | CertificateError::BadSignature => "unknown authority",
+            CertificateError::Expired | CertificateError::ExpiredContext { .. } => "expired",
+            CertificateError::Revoked => "revoked",
+            CertificateError::Other(other) if other.0.is::<NotAllowed>() => "not allowed",
+            _ => "other certificate error",
+        },
+        Some(Error::AlertReceived(_)) => "refused by the client",
+        Some(Error::PeerIncompatible(_) | Error::NoApplicationProtocol) => "no common version or cipher",
+        Some(_) => "no TLS",
+        None => "disconnected",
+    }
+}

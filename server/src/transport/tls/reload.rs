@@ -1,0 +1,138 @@
+//! What is made of files, and made again when one of them changes, without a restart.
+//!
+//! Whoever needs it asks a thread whether the files are still the same: a question of microseconds beside a handshake. A file system that does not answer holds nobody up for longer than [`PATIENCE`],
+//! and nobody at all who comes later: what was made before is used. A replacement that cannot be used changes nothing either. In both cases the log says so.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::sync::{mpsc, watch};
+use tokio::time::timeout;
+
+use super::files::Unusable;
+
+/// How long a look at the files may take before the earlier ones are used.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+/// What tells a file from the one that was there before: device, inode, size, and times of its last changes.
+type Stamp = Option<(u64, u64, u64, [i64; 4])>;
+
+type Make<T> = Box<dyn Fn() -> Result<T, Unusable> + Send>;
+
+/// What was made of some files.
+pub(super) struct FromFiles<T> {
+    port: &'static str,
+    /// Asks for a look. There is room for one question: its look is still to come, and does for all who ask meanwhile.
+    questions: mpsc::Sender<()>,
+    /// How many looks were begun.
+    begun: Arc<AtomicU64>,
+    /// The last look that somebody has given up.
+    given_up: AtomicU64,
+    seen: watch::Receiver<Seen<T>>,
+}
+
+/// What the last look came to.
+struct Seen<T> {
+    /// Its number.
+    look: u64,
+    made: Arc<T>,
+    is_outdated: bool,
+}
+
+/// Looks at the files, on a thread of its own, as long as somebody may ask.
+struct Looker<T> {
+    port: &'static str,
+    paths: Vec<PathBuf>,
+    stamps: Vec<Stamp>,
+    make: Make<T>,
+    questions: mpsc::Receiver<()>,
+    begun: Arc<AtomicU64>,
+    seen: watch::Sender<Seen<T>>,
+}
+
+impl<T: Send + Sync + 'static> FromFiles<T> {
+    /// Makes it for the first time.
+    pub(super) fn new(
+        port: &'static str,
+        paths: Vec<PathBuf>,
+        make: impl Fn() -> Result<T, Unusable> + Send + 'static,
+    ) -> Result<Self, Unusable> {
+        let stamps = stamps(&paths);
+        let (told, seen) = watch::channel(Seen { look: 0, made: Arc::new(make()?), is_outdated: false });
+        let (questions, asked) = mpsc::channel(1);
+        let begun = Arc::new(AtomicU64::new(0));
+        let first = paths.first().cloned().unwrap_or_default();
+        let looker = Looker {
+            port,
+            paths,
+            stamps,
+            make: Box::new(make),
+            questions: asked,
+            begun: Arc::clone(&begun),
+            seen: told,
+        };
+        // It is not waited for at the end: it may hang with its file system.
+        let thread = std::thread::Builder::new().name("detcd-files".to_owned()).spawn(|| looker.run());
+        thread.map_err(|error| Unusable::new(&first, error.to_string(), "let the process have more threads"))?;
+        Ok(Self { port, questions, begun, given_up: AtomicU64::new(0), seen })
+    }
+
+    /// What the files come to now, and whether the present ones cannot be used.
+    pub(super) async fn current(&self) -> (Arc<T>, bool) {
+        let mut seen = self.seen.clone();
+        let wanted = self.begun.load(Ordering::SeqCst) + 1;
+        let _ = self.questions.try_send(());
+        let hangs = || self.seen.borrow().look < self.given_up.load(Ordering::Relaxed);
+        if !hangs() && timeout(PATIENCE, seen.wait_for(|seen| wanted <= seen.look)).await.is_err() {
+            let before = self.given_up.fetch_max(wanted, Ordering::Relaxed);
+            if before < wanted && hangs() {
+                tracing::warn!(
+                    port = self.port,
+                    "the files of certificates cannot be looked at; the earlier ones stay"
+                );
+            }
+        }
+        let hangs = hangs();
+        let seen = self.seen.borrow();
+        (Arc::clone(&seen.made), seen.is_outdated || hangs)
+    }
+}
+
+impl<T> Looker<T> {
+    fn run(mut self) {
+        while self.questions.blocking_recv().is_some() {
+            let look = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
+            let stamps = stamps(&self.paths);
+            let made = (self.stamps != stamps).then(|| (self.make)());
+            self.stamps = stamps;
+            self.seen.send_modify(|seen| {
+                seen.look = look;
+                match made {
+                    None => {}
+                    Some(Ok(made)) => {
+                        tracing::info!(port = self.port, "certificates were read again");
+                        (seen.made, seen.is_outdated) = (Arc::new(made), false);
+                    }
+                    Some(Err(error)) => {
+                        let hint = error.hint.as_str();
+                        tracing::warn!(port = self.port, %error, hint, "new certificates cannot be used; the earlier ones stay");
+                        seen.is_outdated = true;
+                    }
+                }
+            });
+        }
+    }
+}
+
+fn stamps(paths: &[PathBuf]) -> Vec<Stamp> {
+    let stamp = |path| {
+        let file = fs::metadata(path).ok()?;
+        let times = [file.mtime(), file.mtime_nsec(), file.ctime(), file.ctime_nsec()];
+        Some((file.dev(), file.ino(), file.size(), times))
+    };
+    paths.iter().map(stamp).collect()
+}

@@ -1,0 +1,149 @@
+//! Which address serves what: gRPC, HTTP, and metrics alone.
+
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
+
+use detcd_proto::etcdserverpb as pb;
+use nix::sys::signal::Signal;
+use pb::kv_client::KvClient;
+use tonic::transport::Endpoint;
+
+use crate::member::{Home, free_port};
+
+/// Everything that a port answers to these bytes before it closes.
+fn answer_to(port: u16, bytes: &[u8]) -> Vec<u8> {
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
+    stream.write_all(bytes).unwrap();
+    let mut answer = Vec::new();
+    // A connection that is cut off may end in an error.
+    let _ = stream.read_to_end(&mut answer);
+    answer
+}
+
+#[tokio::test]
+async fn http_and_metrics_can_have_ports_of_their_own() {
+    let directory = tempfile::tempdir().unwrap();
+    let (http, metrics) = (free_port(), free_port());
+    let home = Home::new(directory.path()).with(&[
+        &format!("--listen-client-http-urls=http://127.0.0.1:{http}"),
+        &format!("--listen-metrics-urls=http://127.0.0.1:{metrics}"),
+    ]);
+    let (_member, mut client) = home.start().await;
+    client.put(pb::PutRequest { key: "k".into(), ..Default::default() }).await.unwrap();
+    let status = |port, line: &str| home.request(port, line, "", b"")[9..12].to_owned();
+    for path in ["/version", "/health", "/livez", "/readyz/non_learner", "/metrics", "/debug/vars"] {
+        assert_eq!(status(http, &format!("GET {path}")), "200", "{path}");
+        let expected = if matches!(path, "/version" | "/debug/vars") { "404" } else { "200" };
+        assert_eq!(status(metrics, &format!("GET {path}")), expected, "{path}");
+    }
+    assert_eq!([http, metrics].map(|port| status(port, "OPTIONS /health")), ["200", "405"]);
+    assert!(home.get(metrics, "/metrics").contains("\netcd_mvcc_put_total 1\n"));
+    let refused = answer_to(home.client_port, b"GET /health HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
+    assert!(!refused.starts_with(b"HTTP/"), "{}", refused.escape_ascii());
+    for port in [http, metrics] {
+        let refused = answer_to(port, b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0");
+        assert_eq!(refused.escape_ascii().to_string(), "", "gRPC does not belong there");
+    }
+}
+
+/// Whoever watches a member wants to know why it does not come up.
+#[tokio::test]
+async fn the_port_for_metrics_answers_while_a_member_waits_for_others() {
+    let directory = tempfile::tempdir().unwrap();
+    let (metrics, gone) = (free_port(), free_port());
+    let mut home = Home::new(directory.path());
+    home.place(&format!("{},b=http://127.0.0.1:{gone}", home.in_cluster()), "new");
+    home.add(&[&format!("--listen-metrics-urls=http://127.0.0.1:{metrics}")]);
+    let _member = home.spawn();
+    let began = Instant::now();
+    while TcpStream::connect(("127.0.0.1", metrics)).is_err() {
+        assert!(began.elapsed() < Duration::from_secs(30), "{}", home.log());
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    let health = home.get(metrics, "/health");
+    assert!(health.starts_with("HTTP/1.1 503 ") && health.contains("RAFT NO LEADER"), "{health}");
+    assert!(home.get(metrics, "/livez").starts_with("HTTP/1.1 200 "));
+    assert!(home.get(metrics, "/metrics").contains("\netcd_server_has_leader 0\n"));
+}
+
+#[tokio::test]
+async fn pages_in_browsers_get_what_they_are_allowed() {
+    let directory = tempfile::tempdir().unwrap();
+    let metrics = free_port();
+    let home = Home::new(directory.path()).with(&[
+        "--cors=http://page.example:80",
+        "--host-whitelist=localhost",
+        &format!("--listen-metrics-urls=http://127.0.0.1:{metrics}"),
+    ]);
+    let (_member, _client) = home.start().await;
+    let ask = |port, host: &str, origin: &str| {
+        let request = format!("GET /version HTTP/1.1\r\nHost: {host}\r\nOrigin: {origin}\r\nConnection: close\r\n\r\n");
+        String::from_utf8(answer_to(port, request.as_bytes())).unwrap().to_lowercase()
+    };
+    let page = ask(home.client_port, "localhost:1", "http://page.example:80");
+    assert!(
+        page.starts_with("http/1.1 200 ") && page.contains("access-control-allow-origin: http://page.example:80\r\n"),
+        "{page}"
+    );
+    let other = ask(home.client_port, "localhost:1", "http://other.example:80");
+    assert!(other.starts_with("http/1.1 200 ") && !other.contains("access-control"), "{other}");
+    let rebound = ask(home.client_port, "evil.example", "http://page.example:80");
+    assert!(rebound.starts_with("http/1.1 421 ") && rebound.contains("--host-whitelist \"evil.example\""), "{rebound}");
+    assert!(!rebound.contains("access-control"), "{rebound}");
+    let watching = ask(metrics, "evil.example", "http://page.example:80");
+    assert!(watching.starts_with("http/1.1 404 ") && !watching.contains("access-control"), "{watching}");
+}
+
+/// Two members of one machine that use no port at all, and a client that does not either.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_and_members_can_meet_in_the_file_system() {
+    let directory = tempfile::tempdir().unwrap();
+    let url = |name: &str| format!("unix://{}", directory.path().join(name).display());
+    let cluster = format!("a={},b={}", url("a.peer"), url("b.peer"));
+    let mut members = Vec::new();
+    for name in ["a", "b"] {
+        let home = Home::of_cluster(&directory.path().join(name), name, free_port(), free_port());
+        let (client, peer) = (url(&format!("{name}.client")), url(&format!("{name}.peer")));
+        let home = home.with(&[
+            &format!("--listen-client-urls={client}"),
+            &format!("--advertise-client-urls={client}"),
+            &format!("--listen-peer-urls={peer}"),
+            &format!("--initial-advertise-peer-urls={peer}"),
+            &format!("--initial-cluster={cluster}"),
+        ]);
+        members.push((home.spawn(), home));
+    }
+    let path = directory.path().join("b.client");
+    let began = Instant::now();
+    let response = loop {
+        if let Ok(channel) = Endpoint::from_shared(format!("unix://{}", path.display())).unwrap().connect().await {
+            let put = pb::PutRequest { key: "k".into(), ..Default::default() };
+            if let Ok(response) = KvClient::new(channel).put(put).await {
+                break response.into_inner();
+            }
+        }
+        assert!(began.elapsed() < Duration::from_secs(30), "{}", members[1].1.log());
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    };
+    assert_eq!(response.header.unwrap().revision, 2);
+    let is_healthy = || {
+        let Ok(mut stream) = std::os::unix::net::UnixStream::connect(&path) else { return false };
+        stream.write_all(b"GET /health HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").unwrap();
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).is_ok() && answer.starts_with("HTTP/1.1 200 ")
+    };
+    assert!(is_healthy(), "{}", members[1].1.log());
+    // Who is killed leaves its sockets, and finds them again.
+    members[1].0.signal(Signal::SIGKILL);
+    members[1].0.wait();
+    assert!(path.exists());
+    members[1].0 = members[1].1.spawn();
+    while !is_healthy() {
+        assert!(began.elapsed() < Duration::from_secs(60), "{}", members[1].1.log());
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    members[1].0.signal(Signal::SIGTERM);
+    members[1].0.wait();
+    assert!(!path.exists(), "who ends takes them away");
+}

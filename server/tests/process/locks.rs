@@ -1,0 +1,219 @@
+//! Locks and elections, as clients of their services meet them.
+
+use std::time::Duration;
+
+use detcd_proto::v3electionpb::election_client::ElectionClient;
+use detcd_proto::v3electionpb::{
+    CampaignRequest, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest, ResignRequest,
+};
+use detcd_proto::v3lockpb::lock_client::LockClient;
+use detcd_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
+use detcd_proto::{authpb, etcdserverpb as pb};
+use pb::auth_client::AuthClient;
+use pb::kv_client::KvClient;
+use pb::lease_client::LeaseClient;
+use tokio::task::JoinHandle;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Request, Status};
+
+use crate::member::Home;
+
+/// Longer than a test takes.
+const HOLDER_SECONDS: i64 = 600;
+
+fn channel(home: &Home) -> Channel {
+    Endpoint::from_shared(format!("http://127.0.0.1:{}", home.client_port)).unwrap().connect_lazy()
+}
+
+async fn grant(home: &Home, ids: impl IntoIterator<Item = i64>) {
+    for id in ids {
+        let request = pb::LeaseGrantRequest { id, ttl: HOLDER_SECONDS };
+        LeaseClient::new(channel(home)).lease_grant(request).await.unwrap();
+    }
+}
+
+/// Asks for the lock `job`, on a connection of its own.
+fn lock(home: &Home, lease: i64) -> JoinHandle<Result<LockResponse, Status>> {
+    let channel = channel(home);
+    tokio::spawn(async move {
+        let request = LockRequest { name: "job".into(), lease };
+        LockClient::new(channel).lock(request).await.map(tonic::Response::into_inner)
+    })
+}
+
+async fn unlock(home: &Home, key: &'static str) {
+    LockClient::new(channel(home)).unlock(UnlockRequest { key: key.into() }).await.unwrap();
+}
+
+async fn keys(client: &mut KvClient<Channel>) -> Vec<String> {
+    let range = pb::RangeRequest { key: "job/".into(), range_end: "job0".into(), ..Default::default() };
+    let found = client.range(range).await.unwrap().into_inner().kvs;
+    found.into_iter().map(|kv| String::from_utf8(kv.key.to_vec()).unwrap()).collect()
+}
+
+/// Waits until there are just these keys, in the order of their names.
+async fn until_keys(client: &mut KvClient<Channel>, expected: &[&str]) {
+    for _ in 0..1_000 {
+        if keys(client).await == expected {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    assert_eq!(keys(client).await, expected);
+}
+
+#[tokio::test]
+async fn a_lock_goes_from_holder_to_holder_in_order_and_past_those_who_left() {
+    let directory = tempfile::tempdir().unwrap();
+    let home = Home::new(directory.path());
+    let (_member, mut client) = home.start().await;
+    grant(&home, 10..=14).await;
+    let first = lock(&home, 10).await.unwrap().unwrap();
+    assert_eq!((&first.key[..], first.header.unwrap().revision), (&b"job/a"[..], 2));
+    let again = lock(&home, 10).await.unwrap().unwrap();
+    assert_eq!((&again.key[..], again.header.unwrap().revision), (&b"job/a"[..], 2), "the holder has it already");
+    let second = lock(&home, 11);
+    until_keys(&mut client, &["job/a", "job/b"]).await;
+    let gives_up = lock(&home, 12);
+    until_keys(&mut client, &["job/a", "job/b", "job/c"]).await;
+    let expires = lock(&home, 13);
+    until_keys(&mut client, &["job/a", "job/b", "job/c", "job/d"]).await;
+    let last = lock(&home, 14);
+    until_keys(&mut client, &["job/a", "job/b", "job/c", "job/d", "job/e"]).await;
+
+    gives_up.abort();
+    until_keys(&mut client, &["job/a", "job/b", "job/d", "job/e"]).await;
+    LeaseClient::new(channel(&home)).lease_revoke(pb::LeaseRevokeRequest { id: 13 }).await.unwrap();
+    assert!(!second.is_finished() && !last.is_finished(), "the first one holds the lock");
+
+    unlock(&home, "job/a").await;
+    let second = second.await.unwrap().unwrap();
+    assert_eq!(&second.key[..], b"job/b");
+    assert!(!last.is_finished(), "the second one holds it");
+    unlock(&home, "job/b").await;
+    let expired = expires.await.unwrap().unwrap_err();
+    assert_eq!((expired.code(), expired.message()), (Code::Unknown, "mutex: session is expired"));
+    assert_eq!(&last.await.unwrap().unwrap().key[..], b"job/e");
+
+    let refused = lock(&home, 99).await.unwrap().unwrap_err();
+    assert_eq!((refused.code(), refused.message()), (Code::Unknown, "etcdserver: requested lease not found"));
+    let metrics = home.get(home.client_port, "/metrics");
+    let handled = r#"grpc_server_handled_total{grpc_code="Unknown",grpc_method="Lock",grpc_service="v3lockpb.Lock",grpc_type="unary"} 2"#;
+    assert!(metrics.contains(handled), "{metrics}");
+    assert!(!metrics.contains("v3electionpb"), "nobody has asked for a leader");
+}
+
+/// Who campaigns for `team` with this lease and proclaims its own name.
+fn campaign(home: &Home, lease: i64, value: &'static str) -> JoinHandle<Result<LeaderKey, Status>> {
+    let channel = channel(home);
+    tokio::spawn(async move {
+        let request = CampaignRequest { name: "team".into(), lease, value: value.into() };
+        let campaigned = ElectionClient::new(channel).campaign(request).await?.into_inner();
+        Ok(campaigned.leader.unwrap())
+    })
+}
+
+fn proclaimed(response: &LeaderResponse) -> (String, i64) {
+    let (header, kv) = (response.header.as_ref().unwrap(), response.kv.as_ref().unwrap());
+    assert!(kv.mod_revision <= header.revision);
+    (String::from_utf8(kv.value.to_vec()).unwrap(), kv.mod_revision)
+}
+
+#[tokio::test]
+async fn an_election_has_one_leader_whom_everybody_sees() {
+    let directory = tempfile::tempdir().unwrap();
+    let home = Home::new(directory.path());
+    let (_member, _client) = home.start().await;
+    let mut election = ElectionClient::new(channel(&home));
+    let request = LeaderRequest { name: "team".into() };
+    let nobody = election.leader(request.clone()).await.unwrap_err();
+    assert_eq!((nobody.code(), nobody.message()), (Code::Unknown, "election: no leader"));
+    let mut leaders = election.observe(request.clone()).await.unwrap().into_inner();
+
+    grant(&home, [1, 2]).await;
+    let first = campaign(&home, 1, "first").await.unwrap().unwrap();
+    let expected = LeaderKey { name: "team".into(), key: "team/1".into(), rev: 2, lease: 1 };
+    assert_eq!(first, expected);
+    assert_eq!(proclaimed(&leaders.message().await.unwrap().unwrap()), ("first".to_owned(), 2));
+    let proclaim = |leader: &LeaderKey| ProclaimRequest { leader: Some(leader.clone()), value: "changed".into() };
+    let changed = election.proclaim(proclaim(&first)).await.unwrap().into_inner();
+    assert_eq!(changed.header.unwrap().revision, 3);
+    assert_eq!(proclaimed(&leaders.message().await.unwrap().unwrap()), ("changed".to_owned(), 3));
+    assert_eq!(proclaimed(election.leader(request).await.unwrap().get_ref()), ("changed".to_owned(), 3));
+
+    let second = campaign(&home, 2, "second");
+    let mut kv = KvClient::new(channel(&home));
+    while kv.range(pb::RangeRequest { key: "team/2".into(), ..Default::default() }).await.unwrap().get_ref().count == 0
+    {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    assert!(!second.is_finished());
+    election.resign(ResignRequest { leader: Some(first.clone()) }).await.unwrap();
+    assert_eq!(second.await.unwrap().unwrap().rev, 4);
+    assert_eq!(proclaimed(&leaders.message().await.unwrap().unwrap()), ("second".to_owned(), 4));
+    let deposed = election.proclaim(proclaim(&first)).await.unwrap_err();
+    assert_eq!((deposed.code(), deposed.message()), (Code::Unknown, "election: not leader"));
+    let missing = election.resign(ResignRequest { leader: None }).await.unwrap_err();
+    assert_eq!((missing.code(), missing.message()), (Code::Unknown, "\"leader\" field must be provided"));
+}
+
+fn signed<T>(message: T, token: &str) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("token", token.parse().unwrap());
+    request
+}
+
+#[tokio::test]
+async fn rights_hold_and_a_wait_may_outlast_its_token() {
+    let directory = tempfile::tempdir().unwrap();
+    let home = Home::new(directory.path()).with(&["--auth-token-ttl=1", "--bcrypt-cost=4"]);
+    let (_member, _client) = home.start().await;
+    let mut auth = AuthClient::new(channel(&home));
+    for name in ["root", "worker"] {
+        let user = pb::AuthUserAddRequest { name: name.into(), password: name.into(), ..Default::default() };
+        auth.user_add(user).await.unwrap();
+        auth.role_add(pb::AuthRoleAddRequest { name: name.into() }).await.unwrap();
+        auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: name.into(), role: name.into() }).await.unwrap();
+    }
+    let perm = authpb::Permission { perm_type: 2, key: "job/".into(), range_end: "job0".into() };
+    let granted = pb::AuthRoleGrantPermissionRequest { name: "worker".into(), perm: Some(perm) };
+    auth.role_grant_permission(granted).await.unwrap();
+    auth.auth_enable(pb::AuthEnableRequest {}).await.unwrap();
+    let log_in = async |name: &str| {
+        let request = pb::AuthenticateRequest { name: name.into(), password: name.into() };
+        AuthClient::new(channel(&home)).authenticate(request).await.unwrap().into_inner().token
+    };
+    let lock = |name: &'static str, token: String| {
+        let mut client = LockClient::new(channel(&home));
+        tokio::spawn(async move { client.lock(signed(LockRequest { name: name.into(), lease: 0 }, &token)).await })
+    };
+
+    let held = lock("job", log_in("worker").await).await.unwrap().unwrap().into_inner();
+    let refused = lock("other", log_in("worker").await).await.unwrap().unwrap_err();
+    assert_eq!((refused.code(), refused.message()), (Code::Unknown, "etcdserver: permission denied"));
+    let token = log_in("worker").await;
+    let waits = lock("job", token.clone());
+    let gives_up = lock("job", log_in("worker").await);
+    let mut kv = KvClient::new(channel(&home));
+    let mut until_count = async |count: i64| loop {
+        let range = pb::RangeRequest { key: "job/".into(), range_end: "job0".into(), ..Default::default() };
+        let found = kv.range(signed(range, &log_in("root").await)).await.unwrap().into_inner().count;
+        if found == count {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    };
+    until_count(3).await;
+    // A token that nobody uses is forgotten a while after its time.
+    let probe = async || {
+        tokio::time::sleep(Duration::from_millis(2_500)).await;
+        let range = pb::RangeRequest { key: "job/".into(), ..Default::default() };
+        KvClient::new(channel(&home)).range(signed(range, &token)).await.map_err(|status| status.message().to_owned())
+    };
+    while probe().await.is_ok() {}
+    gives_up.abort();
+    until_count(2).await;
+    let unlock = UnlockRequest { key: held.key };
+    LockClient::new(channel(&home)).unlock(signed(unlock, &log_in("worker").await)).await.unwrap();
+    waits.await.unwrap().unwrap();
+}

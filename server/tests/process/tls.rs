@@ -1,0 +1,261 @@
+//! TLS of the real binary: clients with certificates, files that are replaced while it runs, and clusters that change to TLS and back.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use detcd_proto::etcdserverpb as pb;
+use hyper_util::rt::TokioIo;
+use nix::sys::signal::Signal;
+use pb::auth_client::AuthClient;
+use pb::kv_client::KvClient;
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType, IsCa, KeyPair};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::{ClientConfig, RootCertStore};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tonic::transport::{Channel, Endpoint};
+
+use crate::cluster::Cluster;
+use crate::member::{Home, free_port};
+
+/// An authority, and where it puts certificates and keys: `NAME.pem`, `NAME.key`.
+struct Authority {
+    issuer: CertifiedIssuer<'static, KeyPair>,
+    directory: PathBuf,
+}
+
+impl Authority {
+    fn new(directory: &Path) -> Self {
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+        fs::write(directory.join("ca.pem"), issuer.pem()).unwrap();
+        Self { issuer, directory: directory.to_owned() }
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.directory.join(name).display().to_string()
+    }
+
+    /// Signs a certificate for this machine. It is there at once, and its key a moment before, as careful people do it.
+    fn sign(&self, name: &str, file: &str) {
+        let mut params = CertificateParams::new(["localhost".to_owned(), "127.0.0.1".to_owned()]).unwrap();
+        params.distinguished_name = DistinguishedName::new();
+        params.distinguished_name.push(DnType::CommonName, name);
+        let key = KeyPair::generate().unwrap();
+        let certificate = params.signed_by(&key, &self.issuer).unwrap();
+        for (ending, text) in [("key", key.serialize_pem()), ("pem", certificate.pem())] {
+            fs::write(self.path("new"), text).unwrap();
+            fs::rename(self.path("new"), self.path(&format!("{file}.{ending}"))).unwrap();
+        }
+    }
+
+    /// A connection to this port, with the certificate in `file` if there is one.
+    async fn connect(&self, port: u16, file: Option<&str>, alpn: &[u8]) -> io::Result<TlsStream<TcpStream>> {
+        let mut roots = RootCertStore::empty();
+        roots.add(CertificateDer::from_pem_file(self.path("ca.pem")).unwrap()).unwrap();
+        #[expect(deprecated, reason = "what it lacks is not needed in a test")]
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
+        let builder = builder.with_root_certificates(roots);
+        let mut config = match file {
+            None => builder.with_no_client_auth(),
+            Some(file) => {
+                let shown = CertificateDer::from_pem_file(self.path(&format!("{file}.pem"))).unwrap();
+                let key = PrivateKeyDer::from_pem_file(self.path(&format!("{file}.key"))).unwrap();
+                builder.with_client_auth_cert(vec![shown], key).unwrap()
+            }
+        };
+        config.alpn_protocols = vec![alpn.to_vec()];
+        let socket = TcpStream::connect(("127.0.0.1", port)).await?;
+        TlsConnector::from(Arc::new(config)).connect(ServerName::try_from("localhost").unwrap(), socket).await
+    }
+
+    /// A path of HTTP/1.1, asked for with the certificate in `file`.
+    async fn get(&self, port: u16, file: Option<&str>, path: &str) -> io::Result<String> {
+        let mut stream = self.connect(port, file, b"http/1.1").await?;
+        let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
+        stream.write_all(request.as_bytes()).await?;
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).await?;
+        Ok(answer)
+    }
+}
+
+/// The flags of a client port by TLS.
+fn secured(home: Home, by: &Authority) -> Home {
+    let url = format!("https://127.0.0.1:{}", home.client_port);
+    home.with(&[
+        &format!("--listen-client-urls={url}"),
+        &format!("--advertise-client-urls={url}"),
+        &format!("--cert-file={}", by.path("server.pem")),
+        &format!("--key-file={}", by.path("server.key")),
+        &format!("--trusted-ca-file={}", by.path("ca.pem")),
+        "--client-cert-auth",
+    ])
+}
+
+async fn serves(home: &Home) {
+    let began = Instant::now();
+    while !home.log().contains("ready to serve client requests") {
+        assert!(began.elapsed() < Duration::from_secs(30), "{}", home.log());
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
+#[tokio::test]
+async fn clients_come_by_tls_and_certificates_are_replaced_while_the_member_runs() {
+    let directory = tempfile::tempdir().unwrap();
+    let authority = Arc::new(Authority::new(directory.path()));
+    authority.sign("first", "server");
+    authority.sign("anna", "anna");
+    let home = secured(Home::new(directory.path()), &authority);
+    let port = home.client_port;
+    let _member = home.spawn();
+    serves(&home).await;
+
+    let by = Arc::clone(&authority);
+    let connector = tower::service_fn(move |_: http::Uri| {
+        let by = Arc::clone(&by);
+        async move { by.connect(port, Some("anna"), b"h2").await.map(TokioIo::new) }
+    });
+    let channel: Channel = Endpoint::from_static("http://localhost").connect_with_connector(connector).await.unwrap();
+    let mut client = KvClient::new(channel.clone()).max_decoding_message_size(64 << 20);
+    // Larger than all buffers on the way.
+    let value = vec![b'v'; 1 << 20];
+    for key in 0..8 {
+        let put = pb::PutRequest { key: format!("k{key}").into(), value: value.clone().into(), ..Default::default() };
+        client.put(put).await.unwrap();
+    }
+    let all = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+    let pairs = client.range(all).await.unwrap().into_inner().kvs;
+    assert!(pairs.len() == 8 && pairs.iter().all(|pair| pair.value == value));
+
+    assert!(authority.get(port, None, "/metrics").await.is_err(), "without a certificate");
+    let shown = async || {
+        let stream = authority.connect(port, Some("anna"), b"h2").await.unwrap();
+        stream.get_ref().1.peer_certificates().unwrap()[0].to_vec()
+    };
+    // With authentication on, the certificate's name stands for a user.
+    let mut users = AuthClient::new(channel);
+    for name in ["root", "anna"] {
+        let request = pb::AuthUserAddRequest { name: name.into(), password: "p".into(), ..Default::default() };
+        users.user_add(request).await.unwrap();
+    }
+    let root = pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
+    users.user_grant_role(root).await.unwrap();
+    users.auth_enable(pb::AuthEnableRequest {}).await.unwrap();
+    users.user_get(pb::AuthUserGetRequest { name: "anna".into() }).await.unwrap();
+    let one = pb::RangeRequest { key: "k1".into(), ..Default::default() };
+    assert_eq!(client.range(one).await.unwrap_err().message(), "etcdserver: permission denied");
+
+    let first = shown().await;
+    authority.sign("second", "server");
+    let second = shown().await;
+    assert_ne!(second, first);
+    fs::write(authority.path("server.pem"), "an accident").unwrap();
+    assert_eq!(shown().await, second);
+    let metrics = authority.get(port, Some("anna"), "/metrics").await.unwrap();
+    assert!(metrics.contains("\netcd_network_tls_files_unusable{port=\"client\"} 1\n"), "{metrics}");
+    let failure = "\netcd_network_tls_handshake_failures_total{cause=\"no certificate\",port=\"client\"} 1\n";
+    assert!(metrics.contains(failure), "{metrics}");
+    assert!(metrics.contains("subject=\"CN=second\""), "{metrics}");
+    let log = home.log();
+    assert!(log.contains("new certificates cannot be used") && log.contains("there is no certificate in it"), "{log}");
+}
+
+/// What kubeadm writes into the manifest of a control plane's member.
+#[tokio::test]
+async fn a_member_starts_as_kubeadm_starts_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let authority = Authority::new(directory.path());
+    authority.sign("server", "server");
+    let home = secured(Home::new(directory.path()), &authority);
+    let (metrics, peer) = (free_port(), format!("https://127.0.0.1:{}", home.peer_port));
+    let home = home.with(&[
+        "--client-cert-auth=true",
+        "--feature-gates=InitialCorruptCheck=true",
+        &format!("--initial-advertise-peer-urls={peer}"),
+        &format!("--initial-cluster=a={peer}"),
+        &format!("--listen-metrics-urls=http://127.0.0.1:{metrics}"),
+        &format!("--listen-peer-urls={peer}"),
+        &format!("--peer-cert-file={}", authority.path("server.pem")),
+        "--peer-client-cert-auth=true",
+        &format!("--peer-key-file={}", authority.path("server.key")),
+        &format!("--peer-trusted-ca-file={}", authority.path("ca.pem")),
+        "--snapshot-count=10000",
+        "--watch-progress-notify-interval=5s",
+    ]);
+    for _ in 0..2 {
+        let mut member = home.spawn();
+        let began = Instant::now();
+        let is_ready = || {
+            let is_bound = std::net::TcpStream::connect(("127.0.0.1", metrics)).is_ok();
+            is_bound && home.get(metrics, "/readyz").starts_with("HTTP/1.1 200 ")
+        };
+        while !is_ready() {
+            assert!(began.elapsed() < Duration::from_secs(30) && member.is_running(), "{}", home.log());
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        member.signal(Signal::SIGTERM);
+        member.wait();
+    }
+}
+
+#[test]
+fn a_start_with_the_wrong_key_is_refused_and_leaves_no_directory() {
+    let directory = tempfile::tempdir().unwrap();
+    let authority = Authority::new(directory.path());
+    authority.sign("server", "server");
+    authority.sign("anna", "anna");
+    let home =
+        secured(Home::new(directory.path()), &authority).with(&[&format!("--key-file={}", authority.path("anna.key"))]);
+    assert_eq!(home.spawn().wait().code(), Some(1));
+    let log = home.log();
+    assert!(log.contains("anna.key: this key belongs to another certificate than what is in"), "{log}");
+    assert!(log.contains("give the key with which the certificate was requested"), "{log}");
+    assert!(!home.data_dir().exists());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_changes_to_tls_and_back_member_by_member() {
+    let directory = tempfile::tempdir().unwrap();
+    let authority = Authority::new(directory.path());
+    authority.sign("member", "server");
+    let mut cluster = Cluster::of(3).await;
+    let flags = [
+        format!("--peer-cert-file={}", authority.path("server.pem")),
+        format!("--peer-key-file={}", authority.path("server.key")),
+        format!("--peer-trusted-ca-file={}", authority.path("ca.pem")),
+        "--peer-client-cert-auth".to_owned(),
+    ];
+    // First all learn to call by TLS, then one after the other is called so.
+    for scheme in ["", "https", "http"] {
+        for place in 0..3 {
+            let node = &mut cluster.nodes[place];
+            let url = format!("{scheme}://127.0.0.1:{}", node.home.peer_port);
+            if scheme.is_empty() {
+                node.home.add(&flags.each_ref().map(String::as_str));
+            } else {
+                let update = pb::MemberUpdateRequest { id: node.id().await, peer_ur_ls: vec![url.clone()] };
+                node.cluster().member_update(update).await.unwrap();
+                node.home.add(&[&format!("--listen-peer-urls={url}"), &format!("--initial-advertise-peer-urls={url}")]);
+            }
+            node.signal(Signal::SIGTERM);
+            node.ended();
+            node.start().await;
+            node.put("url", &url).await;
+        }
+        cluster.agree().await;
+    }
+    let ports: Vec<u16> = cluster.nodes.iter().map(|node| node.home.client_port).collect();
+    for (node, port) in cluster.nodes.iter().zip(ports) {
+        assert!(node.home.get(port, "/metrics").contains("etcd_network_tls_certificate_expiry_timestamp_seconds{"));
+    }
+}

@@ -1,0 +1,24 @@
+//! A few runs with authentication on, and those that once failed.
+#![cfg(madsim)]
+
+use detcd_sim::options::{Kind, Options};
+use detcd_sim::record::Lines;
+use detcd_sim::run::run;
+
+#[test]
+fn users_are_served_by_right_alone() {
+    for seed in 1..=3 {
+        let verdict = run(&Options::draw(Kind::Users, seed), None, Lines::Forget);
+        assert_eq!(verdict.violation, None, "users run {seed}");
+        assert!(verdict.operations > 1_000, "users run {seed} did only {} operations", verdict.operations);
+    }
+}
+
+/// In both, who looked at a lease was told of a key that had been hung on it a moment before, and that its user might not read.
+#[test]
+fn runs_that_once_failed_keep_every_promise() {
+    for seed in [6, 17] {
+        let verdict = run(&Options::draw(Kind::Users, seed), None, Lines::Forget);
+        assert_eq!(verdict.violation, None, "users run {seed}");
+    }
+}

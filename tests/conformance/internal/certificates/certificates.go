@@ -1,0 +1,154 @@
+// Package certificates makes an authority, what it signs for servers and clients, and the keys of tokens.
+package certificates
+
+import (
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"encoding/pem"
+	"math/big"
+	"net"
+	"os"
+	"path/filepath"
+	"sync"
+	"time"
+)
+
+// lifetime is that of everything here; it begins earlier, since clocks differ.
+const lifetime = 24 * time.Hour
+
+// Authority signs the certificates of one run.
+type Authority struct {
+	dir         string
+	key         *ecdsa.PrivateKey
+	certificate *x509.Certificate
+
+	mu      sync.Mutex
+	serial  int64
+	clients map[string]*tls.Config
+}
+
+// New makes an authority, and a certificate for servers on this machine, in a directory.
+func New(dir string) (*Authority, error) {
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return nil, err
+	}
+	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	if err != nil {
+		return nil, err
+	}
+	a := &Authority{dir: dir, key: key, clients: map[string]*tls.Config{}}
+	template := a.template("the conformance tests")
+	template.IsCA, template.BasicConstraintsValid, template.KeyUsage = true, true, x509.KeyUsageCertSign
+	der, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
+	if err != nil {
+		return nil, err
+	}
+	if a.certificate, err = x509.ParseCertificate(der); err != nil {
+		return nil, err
+	}
+	if err := a.write("authority.pem", "CERTIFICATE", der); err != nil {
+		return nil, err
+	}
+	server, serverKey, err := a.issue("")
+	if err != nil {
+		return nil, err
+	}
+	private, err := x509.MarshalPKCS8PrivateKey(serverKey)
+	if err != nil {
+		return nil, err
+	}
+	if err := a.write("server.pem", "CERTIFICATE", server); err != nil {
+		return nil, err
+	}
+	return a, a.write("server.key", "PRIVATE KEY", private)
+}
+
+// Flags let a server show its certificate and ask clients for theirs.
+func (a *Authority) Flags() []string {
+	return []string{
+		"--cert-file", a.path("server.pem"), "--key-file", a.path("server.key"),
+		"--trusted-ca-file", a.path("authority.pem"), "--client-cert-auth",
+	}
+}
+
+// Client is the side of a client whose certificate has this common name; it may be empty.
+func (a *Authority) Client(name string) (*tls.Config, error) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if known := a.clients[name]; known != nil {
+		return known.Clone(), nil
+	}
+	der, key, err := a.issue(name)
+	if err != nil {
+		return nil, err
+	}
+	trusted := x509.NewCertPool()
+	trusted.AddCert(a.certificate)
+	config := &tls.Config{
+		MinVersion: tls.VersionTLS12, RootCAs: trusted,
+		Certificates: []tls.Certificate{{Certificate: [][]byte{der}, PrivateKey: key}},
+	}
+	a.clients[name] = config
+	return config.Clone(), nil
+}
+
+// issue signs a new key for a name, good for clients and for servers on this machine.
+func (a *Authority) issue(name string) ([]byte, *ecdsa.PrivateKey, error) {
+	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	if err != nil {
+		return nil, nil, err
+	}
+	template := a.template(name)
+	template.KeyUsage = x509.KeyUsageDigitalSignature
+	template.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth}
+	template.IPAddresses, template.DNSNames = []net.IP{net.IPv4(127, 0, 0, 1)}, []string{"localhost"}
+	der, err := x509.CreateCertificate(rand.Reader, template, a.certificate, key.Public(), a.key)
+	return der, key, err
+}
+
+func (a *Authority) template(name string) *x509.Certificate {
+	a.serial++
+	return &x509.Certificate{
+		SerialNumber: big.NewInt(a.serial),
+		Subject:      pkix.Name{CommonName: name, Organization: []string{"detcd"}},
+		NotBefore:    time.Now().Add(-time.Hour), NotAfter: time.Now().Add(lifetime),
+	}
+}
+
+func (a *Authority) path(name string) string { return filepath.Join(a.dir, name) }
+
+func (a *Authority) write(name, kind string, der []byte) error {
+	return write(a.path(name), kind, der)
+}
+
+func write(path, kind string, der []byte) error {
+	return os.WriteFile(path, pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}), 0o600)
+}
+
+// TokenKeys writes the two keys of signed tokens into a directory and returns their paths.
+func TokenKeys(dir string) (public, private string, err error) {
+	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	if err != nil {
+		return "", "", err
+	}
+	der, err := x509.MarshalPKIXPublicKey(key.Public())
+	if err != nil {
+		return "", "", err
+	}
+	secret, err := x509.MarshalPKCS8PrivateKey(key)
+	if err != nil {
+		return "", "", err
+	}
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return "", "", err
+	}
+	public, private = filepath.Join(dir, "tokens.pub"), filepath.Join(dir, "tokens.key")
+	if err := write(public, "PUBLIC KEY", der); err != nil {
+		return "", "", err
+	}
+	return public, private, write(private, "PRIVATE KEY", secret)
+}
