@@ -9,6 +9,7 @@ mod compaction;
 mod descriptors;
 mod disks;
 mod foreign;
+mod formats;
 mod gateway;
 mod import;
 mod lease;

@@ -1,0 +1,90 @@
+//! What released versions wrote opens whole: a small data directory of each format version lies in `tests/golden/detcd`, with the answers that the version gave on it.
+//!
+//! Format version 1 was written by commit 7559d16: a member that ended in order, one that was killed with more in its log than in its store, and a snapshot of one that `etcdutl` restored.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use detcd_proto::etcdserverpb as pb;
+use detcd_proto::etcdserverpb::cluster_client::ClusterClient;
+use detcd_proto::etcdserverpb::lease_client::LeaseClient;
+use detcd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use nix::sys::signal::Signal;
+
+use crate::member::Home;
+
+/// The newest revision that the writer had compacted.
+const COMPACTED: i64 = 20;
+
+/// The files of a case and what its writer answered.
+fn golden(case: &str) -> (PathBuf, serde_json::Value) {
+    let place = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/golden/detcd").join(case);
+    let expected = serde_json::from_slice(&fs::read(place.join("expect.json")).unwrap()).unwrap();
+    (place.join("member"), expected)
+}
+
+fn copy(from: &Path, to: &Path) {
+    fs::create_dir_all(to).unwrap();
+    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
+        let to = to.join(entry.file_name());
+        if entry.file_type().unwrap().is_dir() {
+            copy(&entry.path(), &to)
+        } else {
+            assert!(fs::copy(entry.path(), to).is_ok())
+        }
+    }
+}
+
+async fn opens_whole(case: &str) {
+    let directory = tempfile::tempdir().unwrap();
+    let home = Home::new(directory.path());
+    let (files, expected) = golden(case);
+    copy(&files, &home.data_dir().join("member"));
+    // The second start opens what the first one made of it.
+    for _ in 0..2 {
+        let (mut member, mut kv) = home.start().await;
+        let address = format!("http://127.0.0.1:{}", home.client_port);
+
+        let mut maintenance = MaintenanceClient::connect(address.clone()).await.unwrap();
+        let hash = maintenance.hash_kv(pb::HashKvRequest { revision: 0 }).await.unwrap().into_inner();
+        assert_eq!(
+            (hash.hash_revision, i64::from(hash.hash), hash.compact_revision),
+            (expected["revision"].as_i64().unwrap(), expected["hash"].as_i64().unwrap(), COMPACTED)
+        );
+
+        let at = |revision| pb::RangeRequest { key: "key/3".into(), revision, ..Default::default() };
+        let before = kv.range(at(COMPACTED + 10)).await.unwrap().into_inner();
+        assert_eq!(before.kvs[0].value, "value-23", "what was written over is still there");
+        assert_eq!(kv.range(at(0)).await.unwrap().into_inner().kvs[0].value, "again");
+        assert!(kv.range(at(COMPACTED - 1)).await.unwrap_err().message().contains("compacted"));
+
+        let mut leases = LeaseClient::connect(address.clone()).await.unwrap();
+        let id = expected["lease"].as_i64().unwrap();
+        let lease =
+            leases.lease_time_to_live(pb::LeaseTimeToLiveRequest { id, keys: true }).await.unwrap().into_inner();
+        assert_eq!((lease.granted_ttl, lease.keys), (315_360_000, vec!["leased".into()]));
+        assert!(315_000_000 < lease.ttl);
+
+        let mut cluster = ClusterClient::connect(address).await.unwrap();
+        let members = cluster.member_list(pb::MemberListRequest::default()).await.unwrap().into_inner().members;
+        assert_eq!((members.len(), &*members[0].peer_ur_ls[0]), (1, "http://127.0.0.1:23800"));
+
+        member.signal(Signal::SIGTERM);
+        member.wait();
+    }
+}
+
+#[tokio::test]
+async fn a_directory_of_format_1_opens_whole() {
+    opens_whole("format-1-stopped").await;
+}
+
+#[tokio::test]
+async fn a_directory_of_format_1_whose_member_was_killed_opens_whole() {
+    opens_whole("format-1-killed").await;
+}
+
+#[tokio::test]
+async fn a_snapshot_of_format_1_opens_whole() {
+    opens_whole("format-1-snapshot").await;
+}
