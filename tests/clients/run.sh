@@ -1,0 +1,111 @@
+#!/usr/bin/env bash
+# Runs clients of other languages against a detcd with TLS: run.sh DETCD ETCDCTL DIRECTORY [CLIENT…]. What each of them does is told in README.md.
+# Packages go into DIRECTORY and are kept there. It fails if a client does, and says which could not be had.
+set -euo pipefail
+detcd=$(realpath "$1") etcdctl=$(realpath "$2")
+mkdir -p "$3"
+directory=$(realpath "$3")
+shift 3
+cd "$(dirname "$0")"
+clients=("$@")
+[ ${#clients[@]} -gt 0 ] || clients=(python gateway node java rust)
+
+port=${PORT:-23790}
+rm -rf "$directory/data"
+export CA="$directory/ca.pem" HOST=localhost PORT=$port
+
+# One key each, signed by an authority of this run: for the server, for a client without a name, and for carol.
+certificates() {
+    openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -subj /O=detcd \
+        -keyout "$directory/ca.key" -out "$CA" 2>/dev/null
+    for name in server nameless carol; do
+        local subject=/O=detcd
+        [ $name != carol ] || subject=/O=detcd/CN=carol
+        openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj $subject \
+            -keyout "$directory/$name.key" -out "$directory/$name.csr" 2>/dev/null
+        openssl x509 -req -in "$directory/$name.csr" -CA "$CA" -CAkey "$directory/ca.key" -CAcreateserial -days 2 -out "$directory/$name.pem" \
+            -extfile <(printf 'subjectAltName=DNS:localhost,IP:127.0.0.1\nextendedKeyUsage=serverAuth,clientAuth\n') 2>/dev/null
+    done
+}
+
+serve() {
+    "$detcd" --data-dir "$directory/data" --listen-client-urls "https://127.0.0.1:$port" --advertise-client-urls "https://127.0.0.1:$port" \
+        --listen-peer-urls "http://127.0.0.1:$((port + 1))" --initial-advertise-peer-urls "http://127.0.0.1:$((port + 1))" \
+        --initial-cluster "default=http://127.0.0.1:$((port + 1))" \
+        --cert-file "$directory/server.pem" --key-file "$directory/server.key" --trusted-ca-file "$CA" --client-cert-auth 2>"$directory/detcd.log" &
+    server=$!
+    trap 'kill $server 2>/dev/null; wait $server 2>/dev/null || true' EXIT
+}
+
+# The official client makes the users: alice has a password, carol a certificate, and both may have what begins with app/.
+users() {
+    control() {
+        "$etcdctl" --endpoints "https://127.0.0.1:$port" --cacert "$CA" --cert "$directory/nameless.pem" --key "$directory/nameless.key" "$@" >/dev/null
+    }
+    for _ in $(seq 100); do
+        ! control endpoint health 2>/dev/null || break
+        sleep 0.1
+    done
+    control user add root:secret
+    control user grant-role root root
+    control role add app
+    control role grant-permission app readwrite app/ --prefix
+    control user add alice:"pass word"
+    control user add carol --no-password
+    control user grant-role alice app
+    control user grant-role carol app
+    control auth enable
+}
+
+# What a client needs, by the ordinary means of its language; the exact versions are in its folder.
+python_ready() {
+    [ -x "$directory/python/bin/python" ] || python3 -m venv "$directory/python"
+    "$directory/python/bin/pip" install --quiet --disable-pip-version-check -r python/requirements.txt
+}
+python_run() { timeout 60 "$directory/python/bin/python" python/client.py; }
+gateway_ready() {
+    [ -x "$directory/gateway/bin/python" ] || python3 -m venv "$directory/gateway"
+    "$directory/gateway/bin/pip" install --quiet --disable-pip-version-check -r gateway/requirements.txt
+}
+gateway_run() { timeout 60 "$directory/gateway/bin/python" gateway/client.py; }
+node_ready() {
+    mkdir -p "$directory/node"
+    cp node/package.json node/client.js "$directory/node/"
+    npm install --prefix "$directory/node" --silent --no-audit --no-fund
+}
+node_run() { timeout 60 node "$directory/node/client.js"; }
+java_ready() { mvn --quiet --file java/pom.xml -DbuildDirectory="$directory/java" package dependency:copy-dependencies; }
+rust_ready() {
+    mkdir -p "$directory/rust"
+    cp -r rust/Cargo.toml rust/src "$directory/rust/"
+    cargo build --quiet --manifest-path "$directory/rust/Cargo.toml" --target-dir "$directory/rust/target"
+}
+rust_run() { timeout 60 "$directory/rust/target/debug/rust-client"; }
+java_run() { timeout 60 java -cp "$directory/java/classes:$directory/java/dependency/*" Main; }
+
+certificates
+serve
+users
+passed=0 failed=0
+for client in "${clients[@]}"; do
+    if ! "${client}_ready" >"$directory/$client.log" 2>&1; then
+        echo "$client: its packages cannot be had: $directory/$client.log"
+        failed=$((failed + 1))
+        continue
+    fi
+    # With a password, and by the name in a certificate.
+    for user in alice carol; do
+        name=$([ $user = carol ] && echo carol || echo nameless)
+        password=$([ $user = carol ] || echo "pass word")
+        began=$SECONDS
+        if CERT="$directory/$name.pem" KEY="$directory/$name.key" NAME=$user PASSWORD=$password "${client}_run"; then
+            echo "$client as $user: $((SECONDS - began)) s"
+            passed=$((passed + 1))
+        else
+            echo "$client as $user: FAILED"
+            failed=$((failed + 1))
+        fi
+    done
+done
+echo "$passed passed, $failed failed"
+[ $failed = 0 ]
