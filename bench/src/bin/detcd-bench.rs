@@ -14,12 +14,12 @@ use clap::Parser;
 use detcd_bench::scenario::Scenario;
 use detcd_bench::scenario::page::section;
 use detcd_bench::scenario::stage::{Sample, perform};
+use detcd_bench::stop::until_signalled;
 use detcd_bench::table::machine::Machine;
 use detcd_bench::table::measure::{Cell, Options, measure};
 use detcd_bench::table::page::{Setting, page};
 use detcd_bench::table::rows::{Row, Size};
 use detcd_bench::table::server::{Kind, version};
-use tokio::signal::unix::{SignalKind, signal};
 
 /// Compares detcd with etcd and with the least that is possible.
 ///
@@ -67,23 +67,12 @@ struct Arguments {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
-    match compare_until_signalled(&Arguments::parse()).await {
+    match until_signalled(compare(&Arguments::parse())).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("detcd-bench: {error}");
             ExitCode::FAILURE
         }
-    }
-}
-
-async fn compare_until_signalled(arguments: &Arguments) -> Result<(), Box<dyn Error>> {
-    let mut terminated = signal(SignalKind::terminate())?;
-    let mut interrupted = signal(SignalKind::interrupt())?;
-    // Dropping what runs stops its server.
-    tokio::select! {
-        done = compare(arguments) => done,
-        _ = terminated.recv() => Err("terminated".into()),
-        _ = interrupted.recv() => Err("interrupted".into()),
     }
 }
 

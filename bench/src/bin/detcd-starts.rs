@@ -11,9 +11,9 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use detcd_bench::starts::{round, table};
+use detcd_bench::stop::until_signalled;
 use detcd_bench::table::machine::Machine;
 use detcd_bench::table::server::{Kind, version};
-use tokio::signal::unix::{SignalKind, signal};
 
 /// Compares how fast three members of detcd and of etcd start.
 ///
@@ -40,23 +40,12 @@ struct Arguments {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
-    match compare_until_signalled(&Arguments::parse()).await {
+    match until_signalled(compare(&Arguments::parse())).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("detcd-starts: {error}");
             ExitCode::FAILURE
         }
-    }
-}
-
-async fn compare_until_signalled(arguments: &Arguments) -> Result<(), Box<dyn Error>> {
-    let mut terminated = signal(SignalKind::terminate())?;
-    let mut interrupted = signal(SignalKind::interrupt())?;
-    // Dropping what runs stops its members.
-    tokio::select! {
-        done = compare(arguments) => done,
-        _ = terminated.recv() => Err("terminated".into()),
-        _ = interrupted.recv() => Err("interrupted".into()),
     }
 }
 

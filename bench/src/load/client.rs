@@ -5,6 +5,7 @@
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use h2::RecvStream;
@@ -12,8 +13,8 @@ use h2::client::{Builder, SendRequest};
 use http::header::{CONTENT_TYPE, HeaderValue, TE};
 use http::{Method, StatusCode, Uri, Version};
 use prost::Message;
-use tokio::net::TcpStream;
 
+use super::access::Access;
 use super::framing::{Malformed, Refusal, refusal, unframe};
 use super::requests::{Request, Rpc};
 use super::stream::{Call, Next};
@@ -57,40 +58,51 @@ pub enum CallError {
 /// A client's handle to a connection. Clones share the connection; each makes one call at a time.
 #[derive(Clone)]
 pub struct Caller {
-    server: SocketAddr,
+    /// What URIs begin with.
+    root: Arc<str>,
     sender: SendRequest<Bytes>,
     uris: Uris,
+    token: Option<HeaderValue>,
 }
 
 impl Caller {
-    /// Opens a connection and lets a task drive it until the last clone is gone.
+    /// Opens a connection in the clear, for nobody, and lets a task drive it until the last clone is gone.
     pub async fn connect(server: SocketAddr) -> Result<Self, CallError> {
-        Self::connect_with(server, STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES).await
+        Self::connect_as(server, &Access::default()).await
+    }
+
+    /// The same by another way in.
+    pub async fn connect_as(server: SocketAddr, access: &Access) -> Result<Self, CallError> {
+        Self::connect_with(server, access, STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES).await
     }
 
     /// A connection over which a server can send little that is not read.
     pub async fn connect_narrow(server: SocketAddr) -> Result<Self, CallError> {
-        Self::connect_with(server, NARROW_WINDOW_BYTES, NARROW_WINDOW_BYTES).await
+        Self::connect_with(server, &Access::default(), NARROW_WINDOW_BYTES, NARROW_WINDOW_BYTES).await
     }
 
-    async fn connect_with(server: SocketAddr, stream: u32, connection: u32) -> Result<Self, CallError> {
-        let socket = TcpStream::connect(server).await?;
-        socket.set_nodelay(true)?;
+    async fn connect_with(
+        server: SocketAddr,
+        access: &Access,
+        stream: u32,
+        connection: u32,
+    ) -> Result<Self, CallError> {
         let (sender, driver) = Builder::new()
             .initial_window_size(stream)
             .initial_connection_window_size(connection)
             .enable_push(false)
-            .handshake::<TcpStream, Bytes>(socket)
+            .handshake::<_, Bytes>(access.connect(server).await?)
             .await?;
         // If it breaks, each call learns so from its own stream.
         tokio::spawn(async move { driver.await.ok() });
-        Ok(Self { server, sender, uris: Uris::of(server) })
+        let root = format!("{}://{server}", access.scheme());
+        Ok(Self { sender, uris: Uris::of(&root), root: root.into(), token: access.token.clone() })
     }
 
     /// Begins a call of any method, to send and take messages at will.
     pub async fn open(&mut self, path: &str) -> Result<Call, CallError> {
         poll_fn(|context| self.sender.poll_ready(context)).await?;
-        let (response, upload) = self.sender.send_request(head(uri(self.server, path)), false)?;
+        let (response, upload) = self.sender.send_request(head(uri(&self.root, path), self.token.as_ref()), false)?;
         Ok(Call::new(upload, response))
     }
 
@@ -114,7 +126,7 @@ impl Caller {
     /// Makes one call and waits for its message and its status.
     pub async fn call(&mut self, request: Request) -> Result<Answer, CallError> {
         poll_fn(|context| self.sender.poll_ready(context)).await?;
-        let head = head(self.uris.of_rpc(request.rpc).clone());
+        let head = head(self.uris.of_rpc(request.rpc).clone(), self.token.as_ref());
         let (response, mut upload) = self.sender.send_request(head, false)?;
         upload.send_data(request.body, true)?;
 
@@ -141,8 +153,8 @@ struct Uris {
 }
 
 impl Uris {
-    fn of(server: SocketAddr) -> Self {
-        let of = |rpc: Rpc| uri(server, rpc.path());
+    fn of(root: &str) -> Self {
+        let of = |rpc: Rpc| uri(root, rpc.path());
         Self { put: of(Rpc::Put), range: of(Rpc::Range), txn: of(Rpc::Txn) }
     }
 
@@ -155,17 +167,20 @@ impl Uris {
     }
 }
 
-fn uri(server: SocketAddr, path: &str) -> Uri {
-    format!("http://{server}{path}").parse().expect("an address and a method's path make a URI")
+fn uri(root: &str, path: &str) -> Uri {
+    format!("{root}{path}").parse().expect("an address and a method's path make a URI")
 }
 
-fn head(uri: Uri) -> http::Request<()> {
+fn head(uri: Uri, token: Option<&HeaderValue>) -> http::Request<()> {
     let mut head = http::Request::new(());
     *head.method_mut() = Method::POST;
     *head.uri_mut() = uri;
     *head.version_mut() = Version::HTTP_2;
     head.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     head.headers_mut().insert(TE, HeaderValue::from_static("trailers"));
+    if let Some(token) = token {
+        head.headers_mut().insert("token", token.clone());
+    }
     head
 }
 

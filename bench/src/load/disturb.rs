@@ -9,12 +9,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use detcd_proto::etcdserverpb::{
-    CompactionRequest, DefragmentRequest, RangeRequest, SnapshotRequest, SnapshotResponse,
+    AuthenticateRequest, CompactionRequest, DefragmentRequest, RangeRequest, SnapshotRequest, SnapshotResponse,
 };
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 use prost::{DecodeError, Message};
 use tokio::sync::Notify;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 use super::background::{BackgroundWork, Ready};
 use super::client::{Answer, Caller};
@@ -22,6 +23,7 @@ use super::framing::Refusal;
 use super::requests::{KEY_PREFIX, KEY_PREFIX_END, WrongReply};
 use super::run::LoadError;
 use super::stream::Next;
+use super::users::{AUTHENTICATE, USER};
 use super::watchers::{WATCH, create, next};
 
 const COMPACT: &str = "/etcdserverpb.KV/Compact";
@@ -32,6 +34,8 @@ const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
 const PAIRS_FIELD: u32 = 2;
 /// gRPC's code for a method that is not there.
 const UNIMPLEMENTED: u32 = 12;
+/// How long somebody who guesses a password waits for the answer.
+const GUESS_PATIENCE: Duration = Duration::from_secs(5);
 /// The time between two large ranges.
 const RANGE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -64,12 +68,17 @@ pub enum Disturbance {
         /// How many.
         keys: i64,
     },
+    /// Somebody who guesses the password of [`super::users`]' user.
+    WrongPasswords {
+        /// How often.
+        per_second: u32,
+    },
 }
 
 impl Disturbance {
     /// Whether it comes to an end by itself.
     pub fn ends(self) -> bool {
-        !matches!(self, Self::StuckWatchers { .. } | Self::LargeRange { .. })
+        !matches!(self, Self::StuckWatchers { .. } | Self::LargeRange { .. } | Self::WrongPasswords { .. })
     }
 }
 
@@ -134,6 +143,9 @@ async fn disturb(
     let mut caller = Caller::connect(server).await?;
     ready.tell();
     go.notified().await;
+    if let Disturbance::WrongPasswords { per_second } = disturbance {
+        return guess(&caller, per_second).await;
+    }
     let mut due = interval(RANGE_INTERVAL);
     due.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -174,8 +186,30 @@ async fn once(caller: &mut Caller, disturbance: Disturbance) -> Result<(), LoadE
             let found = count_pairs(message).map_err(WrongReply::from)?;
             if found as i64 == keys { Ok(()) } else { Err(WrongReply::NotFound { found, value_bytes: 0 }.into()) }
         }
-        Disturbance::StuckWatchers { .. } => unreachable!("they do nothing, which was begun before"),
+        Disturbance::StuckWatchers { .. } | Disturbance::WrongPasswords { .. } => {
+            unreachable!("they are no single requests")
+        }
     }
+}
+
+/// Tries one password after the other, and waits for none of them.
+async fn guess(caller: &Caller, per_second: u32) -> Result<(), LoadError> {
+    let mut due = interval(Duration::from_secs(1) / per_second);
+    let mut guesses = JoinSet::new();
+    for number in 0_u64.. {
+        due.tick().await;
+        let mut caller = caller.clone();
+        let request = AuthenticateRequest { name: USER.to_owned(), password: format!("guess {number}") };
+        guesses.spawn(async move { timeout(GUESS_PATIENCE, caller.ask(AUTHENTICATE, &request)).await });
+        while let Some(answered) = guesses.try_join_next() {
+            // One that was not answered in time is given up.
+            let Ok(answer) = answered? else { continue };
+            if let Answer::Message(_) = answer? {
+                return Err(LoadError::Ended("a wrong password was taken".to_owned()));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// How many keys and values a range's response has. They are not looked into: that would take the processors that the server is measured on for longer than the server takes them.

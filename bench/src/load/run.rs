@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use super::access::Access;
 use super::client::{Answer, CallError, Caller};
 use super::framing::Refusal;
 use super::report::{Latency, Report};
@@ -131,10 +132,15 @@ pub enum LoadError {
     Client(#[from] JoinError),
 }
 
-/// Runs the plan. `on_edge` is called where the measured part begins and ends, to read other clocks.
-pub async fn run(plan: &Plan, mut on_edge: impl FnMut(Edge)) -> Result<Report, LoadError> {
+/// Runs the plan in the clear, for nobody. `on_edge` is called where the measured part begins and ends, to read other clocks.
+pub async fn run(plan: &Plan, on_edge: impl FnMut(Edge)) -> Result<Report, LoadError> {
+    run_as(plan, &Access::default(), on_edge).await
+}
+
+/// The same by another way in.
+pub async fn run_as(plan: &Plan, access: &Access, mut on_edge: impl FnMut(Edge)) -> Result<Report, LoadError> {
     plan.check()?;
-    let callers = connect(plan).await?;
+    let callers = connect(plan, access).await?;
     let work = Arc::new(Work::new(plan));
     let mut clients = JoinSet::new();
     if let Span::Count(_) = plan.span {
@@ -291,10 +297,10 @@ impl Work {
 }
 
 /// Opens the connections, one after the other.
-async fn connect(plan: &Plan) -> Result<Vec<Caller>, CallError> {
+async fn connect(plan: &Plan, access: &Access) -> Result<Vec<Caller>, CallError> {
     let mut callers = Vec::with_capacity(plan.connections);
     for server in plan.servers.into_iter().cycle().take(plan.connections) {
-        callers.push(Caller::connect(server).await?);
+        callers.push(Caller::connect_as(server, access).await?);
     }
     Ok(callers)
 }

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use super::Background;
 use super::dataset::Contents;
 use super::play::millis;
 use super::process::{Meter, anonymous_bytes};
 use super::stage::{ScenarioError, ScenarioRunner};
+use super::{Background, Scale};
 use crate::load::disturb::{Disturbance, Disturber};
 use crate::load::requests::Rpc;
-use crate::load::{Edge, Latency, LoadError, Pace, Plan, Span, run};
+use crate::load::{Access, Edge, Latency, LoadError, Pace, Plan, Span, run_as, users};
 use crate::table::server::{Kind, Server};
 
 /// What a large range reads.
@@ -41,20 +41,29 @@ impl ScenarioRunner<'_> {
         let (revision, copy) = (dataset.revision, dataset.copy(&parent)?);
         let disturbance = self.disturbance(trouble, revision);
         let (server, _) = Server::start_on(kind, &program, &parent, &copy.path().join("data")).await?;
+        let mut access = Access::default();
+        if trouble == Background::WrongPasswords {
+            access = users::guard(server.address(), &access).await?;
+        }
 
         let pace = Pace::Scheduled { per_second: rate };
         let window = Duration::from_millis(self.scale.disturbed_ms);
         let requests = |time: Duration| Span::Count((time.as_secs_f64() * rate as f64).ceil() as u64);
         let plan = Plan { pace, ..self.plan(&server, self.scale.clients, self.shape_on(contents)) };
-        run(&Plan { span: requests(self.options.warm_up), ..plan }, |_| ()).await?;
-        let quiet = run(&Plan { span: requests(window), ..plan }, |_| ()).await?;
+        run_as(&Plan { span: requests(self.options.warm_up), ..plan }, &access, |_| ()).await?;
+        let quiet = run_as(&Plan { span: requests(window), ..plan }, &access, |_| ()).await?;
 
         let disturber = Disturber::start(server.address(), disturbance).await?;
         let mut meter = Meter::start([server.cpu_clock()?])?;
-        let tolerant = Plan { span: requests(window), refusals_allowed: u64::MAX, ..plan };
-        let (mut put, mut range, mut refused) = (Latency::default(), Latency::default(), 0);
+        let span = match trouble {
+            // A server without time for anybody else would take hours for the same number.
+            Background::WrongPasswords => Span::Window { warm_up: Duration::ZERO, measured: window },
+            _ => requests(window),
+        };
+        let tolerant = Plan { span, refusals_allowed: u64::MAX, ..plan };
+        let (mut put, mut range, mut refused, mut is_stuck) = (Latency::default(), Latency::default(), 0, false);
         for number in 0..WINDOWS_MAX {
-            let run = run(&tolerant, |edge| match (edge, number) {
+            let run = run_as(&tolerant, &access, |edge| match (edge, number) {
                 (Edge::Opened, 0) => {
                     meter.restart();
                     disturber.begin();
@@ -63,6 +72,10 @@ impl ScenarioRunner<'_> {
             });
             let report = match run.await {
                 Ok(report) => report,
+                Err(LoadError::Stalled | LoadError::NothingDone) if trouble == Background::WrongPasswords => {
+                    is_stuck = true;
+                    break;
+                }
                 // A disturbance that is not served explains whatever became of the run.
                 Err(error) => return Err(disturber.stop().err().unwrap_or(error).into()),
             };
@@ -80,7 +93,7 @@ impl ScenarioRunner<'_> {
             return Err(LoadError::NothingDone.into());
         }
         let [put_quiet, range_quiet] = [Rpc::Put, Rpc::Range].map(|rpc| millis(quiet.of(rpc), 0.99));
-        let [put, range] = [put, range].map(|latency| millis(&latency, 0.99));
+        let [put, range] = [put, range].map(|latency| if is_stuck { f64::INFINITY } else { millis(&latency, 0.99) });
         let (put_times, range_times) = (put / put_quiet, range / range_quiet);
         let (refused, first) = (refused as f64, took.first().map_or(f64::NAN, Duration::as_secs_f64));
         Ok(vec![put_quiet, put, put_times, range_quiet, range, range_times, refused, first, cost.generator])
@@ -99,12 +112,18 @@ impl ScenarioRunner<'_> {
                 let from = revision - i64::try_from(keys).unwrap_or(revision);
                 Disturbance::LateWatcher { from: from.max(1), upto: revision }
             }
+            Background::WrongPasswords => Disturbance::WrongPasswords { per_second: guesses(&self.scale) },
             Background::LargeRange => {
                 let large = LARGE_RANGE_BYTES / contents.value_bytes() as u64;
                 Disturbance::LargeRange { keys: i64::try_from(large.min(keys)).unwrap_or(i64::MAX) }
             }
         }
     }
+}
+
+/// Passwords that are guessed every second: ten for each client.
+pub(super) fn guesses(scale: &Scale) -> u32 {
+    10 * u32::try_from(scale.clients).expect("clients are few")
 }
 
 impl Background {

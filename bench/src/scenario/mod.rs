@@ -1,7 +1,7 @@
 //! One member in full: what the table of requests does not show.
 //!
 //! A *scene* is a server, something that goes on, and some figures of it: many watchers, leases, a large store, requests while
-//! something else disturbs. [`play`], [`bulk`] and [`cluster`] are how each is played, [`stage`] what they share (datasets built once per
+//! something else disturbs. [`play`], [`guarded`], [`bulk`] and [`cluster`] are how each is played, [`stage`] what they share (datasets built once per
 //! server, the rate that etcd can bear), [`page`] the section that is written.
 //!
 //! As in the table, nothing counts that was not answered well, and what a server does not serve has no figures.
@@ -9,6 +9,7 @@
 pub mod bulk;
 pub mod cluster;
 pub mod dataset;
+pub mod guarded;
 pub mod page;
 pub mod play;
 pub mod process;
@@ -29,6 +30,12 @@ pub enum Scenario {
     KeepAlive,
     /// Leases granted, and left to expire.
     Grant,
+    /// Users, beside nobody.
+    Users,
+    /// Puts by TLS.
+    PutByTls,
+    /// Linearizable reads by TLS.
+    RangeByTls,
     /// A large store: memory, disk, restart.
     Million,
     /// Requests at a rate, while something disturbs.
@@ -71,6 +78,8 @@ pub enum Background {
     LateWatcher,
     /// A range of 10 MB every second.
     LargeRange,
+    /// Somebody who guesses passwords.
+    WrongPasswords,
 }
 
 /// One of the figures of a scene.
@@ -135,6 +144,18 @@ const GRANT: &[Metric] = &[
     metric("last one gone after its time, s", 1),
     metric("CPU µs/expiry", 1),
 ];
+const USERS: &[Metric] = &[
+    metric("CPU µs/put, without users", 1),
+    metric("CPU µs/put, with users", 1),
+    at_most(1.1, "CPU/put, with / without", 2),
+    metric("CPU µs/range, without users", 1),
+    metric("CPU µs/range, with users", 1),
+    at_most(1.1, "CPU/range, with / without", 2),
+];
+const PUT_BY_TLS: &[Metric] =
+    &[metric("puts/s", 0), metric("p50 ms", 2), metric("p99 ms", 2), at_most_of_etcd(0.45, "CPU µs/put", 1), GENERATOR];
+const RANGE_BY_TLS: &[Metric] =
+    &[metric("ranges/s", 0), metric("p50 ms", 2), metric("p99 ms", 2), metric("CPU µs/range", 1), GENERATOR];
 const MILLION: &[Metric] = &[
     at_most_of_etcd(1.0 / 3.0, "anonymous memory MB, after the puts", 0),
     at_most_of_etcd(1.0 / 3.0, "anonymous memory MB, restarted", 0),
@@ -186,12 +207,15 @@ const CLUSTER_CATCH_UP: &[Metric] = &[
 
 impl Scenario {
     /// All of them, in the order of the page.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 23] = [
         Self::FanoutPrefix,
         Self::FanoutKeys,
         Self::WatchLatency,
         Self::KeepAlive,
         Self::Grant,
+        Self::Users,
+        Self::PutByTls,
+        Self::RangeByTls,
         Self::Million,
         Self::Disturbed(Background::Compaction),
         Self::Disturbed(Background::HotCompaction),
@@ -200,6 +224,7 @@ impl Scenario {
         Self::Disturbed(Background::StuckWatchers),
         Self::Disturbed(Background::LateWatcher),
         Self::Disturbed(Background::LargeRange),
+        Self::Disturbed(Background::WrongPasswords),
         Self::Cluster(ClusterScenario::PutOne),
         Self::Cluster(ClusterScenario::PutMany),
         Self::Cluster(ClusterScenario::RangeMany),
@@ -216,6 +241,9 @@ impl Scenario {
             Self::WatchLatency => "watch latency",
             Self::KeepAlive => "lease keep-alive",
             Self::Grant => "lease grant",
+            Self::Users => "users",
+            Self::PutByTls => "put by TLS",
+            Self::RangeByTls => "range by TLS",
             Self::Million => "store",
             Self::Disturbed(Background::Compaction) => "disturbed by compaction",
             Self::Disturbed(Background::HotCompaction) => "disturbed by hot compaction",
@@ -224,6 +252,7 @@ impl Scenario {
             Self::Disturbed(Background::StuckWatchers) => "disturbed by stuck watchers",
             Self::Disturbed(Background::LateWatcher) => "disturbed by late watcher",
             Self::Disturbed(Background::LargeRange) => "disturbed by large range",
+            Self::Disturbed(Background::WrongPasswords) => "disturbed by wrong passwords",
             Self::Cluster(ClusterScenario::PutOne) => "cluster put one",
             Self::Cluster(ClusterScenario::PutMany) => "cluster put many",
             Self::Cluster(ClusterScenario::RangeMany) => "cluster range",
@@ -240,6 +269,9 @@ impl Scenario {
             Self::WatchLatency => LATENCY,
             Self::KeepAlive => KEEP_ALIVE,
             Self::Grant => GRANT,
+            Self::Users => USERS,
+            Self::PutByTls => PUT_BY_TLS,
+            Self::RangeByTls => RANGE_BY_TLS,
             Self::Million => MILLION,
             Self::Disturbed(_) => DISTURBED,
             Self::Cluster(ClusterScenario::PutOne) => CLUSTER_PUT_ONE,

@@ -1,5 +1,6 @@
 //! The section of the page: what each scene is, its figures beside each other, and the verdicts.
 
+use super::bulk::guesses;
 use super::stage::Played;
 use super::{Background, ClusterScale, ClusterScenario, Demand, Metric, Scale, Scenario};
 use crate::table::measure::Options;
@@ -68,6 +69,16 @@ fn about(scene: Scenario, options: &Options) -> String {
              first one's end on until none is left, which is looked up twice a second.",
             scale.lease_seconds,
         ),
+        Scenario::Users => format!(
+            "{clients} clients put, then read, as fast as they are answered: first as nobody, then authentication is switched on and they \
+             are a user with the right to these keys, then as nobody again."
+        ),
+        Scenario::PutByTls => {
+            format!(
+                "{clients} clients put by TLS 1.3 with AES-128-GCM, on a connection each, as fast as they are answered."
+            )
+        }
+        Scenario::RangeByTls => format!("{clients} clients read single keys in the same way, confirmed by the quorum."),
         Scenario::Million => format!(
             "{} keys of 16 bytes with values of 256, put once by 1000 clients, then the server stopped and started again. Memory is \
              `RssAnon`, so without the pages of mapped files; after the puts (measured once, {} s after the last) and as soon as the \
@@ -85,7 +96,7 @@ fn about(scene: Scenario, options: &Options) -> String {
             made_of(trouble),
             scale.disturbed_ms as f64 / 1e3,
             scale.disturbed_ms as f64 / 1e3,
-            disturbing(trouble, scale.stuck),
+            disturbing(trouble, &scale),
         ),
         Scenario::Cluster(scene) => about_cluster(scene, options, &scale),
     }
@@ -123,17 +134,21 @@ fn made_of(trouble: Background) -> &'static str {
     }
 }
 
-fn disturbing(trouble: Background, stuck: usize) -> String {
+fn disturbing(trouble: Background, scale: &Scale) -> String {
     match trouble {
         Background::Compaction => "half of the revisions are compacted".to_owned(),
         Background::HotCompaction => "all revisions but the last of each key are compacted".to_owned(),
         Background::Defragmentation => "the store is defragmented".to_owned(),
         Background::Snapshot => "the store is downloaded once".to_owned(),
         Background::StuckWatchers => {
-            format!("{stuck} watchers of all keys, each on a connection of its own, never read")
+            format!("{} watchers of all keys, each on a connection of its own, never read", scale.stuck)
         }
         Background::LateWatcher => "a watcher of all keys starts half of the revisions ago".to_owned(),
         Background::LargeRange => "10 MB are read by one range every second".to_owned(),
+        Background::WrongPasswords => format!(
+            "{} wrong passwords a second are tried for the user as whom the clients have logged in before (`inf`: they were not answered any more)",
+            guesses(scale),
+        ),
     }
 }
 

@@ -53,6 +53,9 @@ impl ScenarioRunner<'_> {
             }
             Scenario::KeepAlive => self.keep_alive(kind).await,
             Scenario::Grant => self.grant(kind).await,
+            Scenario::Users => self.users(kind).await,
+            Scenario::PutByTls => self.by_tls(kind, Workload::Put).await,
+            Scenario::RangeByTls => self.by_tls(kind, Workload::LinearizableRange).await,
             Scenario::Million => {
                 self.dataset(kind, Contents::Keys).await?;
                 self.million(kind).await

@@ -10,7 +10,7 @@ use nix::errno::Errno;
 
 use super::dataset::{Contents, Dataset, Recipe};
 use super::{Scale, Scenario};
-use crate::load::{KeyOrder, LoadError, Pace, Plan, Shape, Span, Workload, run};
+use crate::load::{Access, KeyOrder, LoadError, Pace, Plan, Shape, Span, Workload, run};
 use crate::table::measure::{Options, turns};
 use crate::table::rows::Size;
 use crate::table::server::{Kind, Server, ServerError};
@@ -109,11 +109,21 @@ impl<'a> ScenarioRunner<'a> {
 
     /// Starts a server on an empty directory.
     pub async fn server(&self, kind: Kind) -> Result<Server, ScenarioError> {
+        self.settle();
+        Ok(Server::start(kind, self.program(kind), &self.options.directory).await?)
+    }
+
+    /// The same for clients that come by TLS. Also tells how they do.
+    pub async fn server_by_tls(&self, kind: Kind) -> Result<(Server, Access), ScenarioError> {
+        self.settle();
+        Ok(Server::start_secured(kind, self.program(kind), &self.options.directory).await?)
+    }
+
+    /// What the last server left in the page cache must not be written during the next one's turn.
+    fn settle(&self) {
         if self.options.size == Size::Full {
-            // What the last server left in the page cache must not be written during this one's turn.
             nix::unistd::sync();
         }
-        Ok(Server::start(kind, self.program(kind), &self.options.directory).await?)
     }
 
     /// The server's dataset, built when it is first asked for.

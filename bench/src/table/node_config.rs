@@ -24,13 +24,22 @@ pub struct NodeConfig {
     pub data: PathBuf,
     /// Everyone, as `--initial-cluster` wants it.
     pub cluster: String,
+    /// The certificate and its key, if clients come by TLS.
+    pub tls: Option<[PathBuf; 2]>,
 }
 
 impl NodeConfig {
     /// A place for one alone.
     pub fn alone(data: PathBuf) -> io::Result<Self> {
         let [(client, peer)] = free_addresses()?;
-        Ok(Self { name: "default".to_owned(), client, peer, data, cluster: format!("default=http://{peer}") })
+        Ok(Self {
+            name: "default".to_owned(),
+            client,
+            peer,
+            data,
+            cluster: format!("default=http://{peer}"),
+            tls: None,
+        })
     }
 
     /// Places of a new cluster, with directories below `parent`.
@@ -41,13 +50,14 @@ impl NodeConfig {
         let cluster = names.iter().zip(&addresses).map(one).collect::<Vec<_>>().join(",");
         Ok(array::from_fn(|i| {
             let (name, (client, peer)) = (names[i].clone(), addresses[i]);
-            Self { data: parent.join(&name), name, client, peer, cluster: cluster.clone() }
+            Self { data: parent.join(&name), name, client, peer, cluster: cluster.clone(), tls: None }
         }))
     }
 
     /// What a server is started with.
     pub fn arguments(&self, kind: Kind) -> Vec<String> {
-        let Self { name, client, peer, data, cluster } = self;
+        let Self { name, client, peer, data, cluster, tls } = self;
+        let scheme = if tls.is_some() { "https" } else { "http" };
         let data_dir = format!("--data-dir={}", data.display());
         if kind == Kind::Floor {
             return vec![data_dir, format!("--listen={client}")];
@@ -55,13 +65,17 @@ impl NodeConfig {
         let mut arguments = vec![
             data_dir,
             format!("--name={name}"),
-            format!("--listen-client-urls=http://{client}"),
-            format!("--advertise-client-urls=http://{client}"),
+            format!("--listen-client-urls={scheme}://{client}"),
+            format!("--advertise-client-urls={scheme}://{client}"),
             format!("--listen-peer-urls=http://{peer}"),
             format!("--initial-advertise-peer-urls=http://{peer}"),
             format!("--initial-cluster={cluster}"),
         ];
         arguments.extend(COMMON_FLAGS.map(str::to_owned));
+        if let Some([certificate, key]) = tls {
+            arguments
+                .extend([format!("--cert-file={}", certificate.display()), format!("--key-file={}", key.display())]);
+        }
         arguments
     }
 }

@@ -20,6 +20,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::load::access::{Access, Certificate};
 use crate::load::client::{Answer, CallError, Caller};
 use crate::load::requests::Requests;
 use crate::load::{KeyOrder, Shape, Workload};
@@ -107,8 +108,16 @@ impl Server {
     /// Starts the program with a new directory inside `parent` and waits until it has answered a put.
     pub async fn start(kind: Kind, program: &Path, parent: &Path) -> Result<Self, ServerError> {
         let mut server = Self::spawn(kind, program, parent).map_err(|error| ServerError::Start { kind, error })?;
-        server.wait_until_ready().await?;
+        server.wait_until_ready(&Access::default()).await?;
         Ok(server)
+    }
+
+    /// The same for clients that come by TLS. Also tells how they do.
+    pub async fn start_secured(kind: Kind, program: &Path, parent: &Path) -> Result<(Self, Access), ServerError> {
+        let spawned = Self::spawn_secured(kind, program, parent);
+        let (mut server, access) = spawned.map_err(|error| ServerError::Start { kind, error })?;
+        server.wait_until_ready(&access).await?;
+        Ok((server, access))
     }
 
     /// Starts the program on a directory, which stays, and waits until it says that it is ready. Also tells how long that took.
@@ -198,12 +207,21 @@ impl Server {
         Ok(Self { kind, address, child, home, started })
     }
 
-    async fn wait_until_ready(&mut self) -> Result<(), ServerError> {
+    fn spawn_secured(kind: Kind, program: &Path, parent: &Path) -> io::Result<(Self, Access)> {
+        let (home, shown) = (home(kind, parent)?, Certificate::generate()?);
+        let files = ["certificate.pem", "key.pem"].map(|name| home.path().join(name));
+        fs::write(&files[0], shown.certificate)?;
+        fs::write(&files[1], shown.key)?;
+        let config = NodeConfig { tls: Some(files), ..NodeConfig::alone(home.path().join("data"))? };
+        Ok((Self::spawn_in(home, kind, program, &config)?, shown.access))
+    }
+
+    async fn wait_until_ready(&mut self, access: &Access) -> Result<(), ServerError> {
         let deadline = Instant::now() + START_PATIENCE;
         while Instant::now() < deadline {
             self.check_alive()?;
             // Until then there may be no listener, or one without a leader behind it.
-            if let Ok(Ok(Answer::Message(_))) = timeout(ATTEMPT_PATIENCE, put_once(self.address)).await {
+            if let Ok(Ok(Answer::Message(_))) = timeout(ATTEMPT_PATIENCE, put_once(self.address, access)).await {
                 return Ok(());
             }
             sleep(ATTEMPT_INTERVAL).await;
@@ -261,9 +279,9 @@ async fn says_ready(server: SocketAddr) -> io::Result<bool> {
     Ok(answer.starts_with(b"HTTP/1.1 200 "))
 }
 
-async fn put_once(server: SocketAddr) -> Result<Answer, CallError> {
+async fn put_once(server: SocketAddr, access: &Access) -> Result<Answer, CallError> {
     let shape = Shape { workload: Workload::Put, key_order: KeyOrder::Sequential, keys: 1, value_bytes: 16, seed: 0 };
-    Caller::connect(server).await?.call(Requests::new(shape).draw(0)).await
+    Caller::connect_as(server, access).await?.call(Requests::new(shape).draw(0)).await
 }
 
 #[cfg(test)]
@@ -280,7 +298,7 @@ mod tests {
     #[tokio::test]
     async fn a_program_that_ends_is_told_with_its_last_words() {
         let mut server = shell(Kind::Etcd).expect("a shell");
-        match server.wait_until_ready().await {
+        match server.wait_until_ready(&Access::default()).await {
             Err(ServerError::Ended { kind: Kind::Etcd, status, last_words }) => {
                 assert!(!status.success());
                 assert!(!last_words.is_empty());
