@@ -1,10 +1,11 @@
 //! Log lines in the shape that etcd's operators and their tools know: one JSON object a line, or tabs for the eye.
 //!
-//! Invariant: a line is written whole or not at all, by whoever logs it, and a log that cannot be written never stops the member.
+//! Invariant: a line is written whole or not at all, and a log that cannot be written never stops the member.
 //! There are two ways in and one way out: [`Log::write`] for what the composition root says itself (it needs severities and lists
 //! that `tracing` does not have), and a `tracing` layer for everybody else.
 
 mod output;
+mod queue;
 pub mod repeats;
 mod rotate;
 
@@ -21,6 +22,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 
 pub use output::{OpenFault, Output, open};
+pub use queue::LineQueue;
 pub use rotate::Rotation;
 
 /// How much a line matters. Ordered: later ones matter more.
@@ -67,7 +69,13 @@ pub struct Line {
 pub struct Log {
     threshold: Severity,
     format: Format,
-    sink: Arc<Mutex<Box<dyn Write + Send>>>,
+    sink: Arc<Mutex<Sink>>,
+}
+
+struct Sink {
+    output: Box<dyn Write + Send>,
+    /// Lines that it refused since the last one that it took.
+    lost: u64,
 }
 
 impl Severity {
@@ -129,7 +137,7 @@ impl Log {
     /// A log of these lines to this sink.
     #[must_use]
     pub fn new(threshold: Severity, format: Format, sink: Box<dyn Write + Send>) -> Self {
-        Self { threshold, format, sink: Arc::new(Mutex::new(sink)) }
+        Self { threshold, format, sink: Arc::new(Mutex::new(Sink { output: sink, lost: 0 })) }
     }
 
     /// Writes one line, with the place of the caller.
@@ -143,14 +151,24 @@ impl Log {
         if line.severity < self.threshold {
             return;
         }
-        let mut text = match self.format {
-            Format::Json => json(line, caller, &timestamp(now)),
-            Format::Console => console(line, caller, &timestamp(now)),
+        let time = timestamp(now);
+        let render = |line: &Line| match self.format {
+            Format::Json => json(line, caller, &time) + "\n",
+            Format::Console => console(line, caller, &time) + "\n",
         };
-        text.push('\n');
+        let mut text = render(line);
         let mut sink = self.sink.lock().unwrap_or_else(PoisonError::into_inner);
-        // A log that cannot be written must not stop the member, and there is nobody else to tell.
-        let _ = sink.write_all(text.as_bytes()).and_then(|()| sink.flush());
+        if sink.lost > 0 {
+            let lost = Line::new(Severity::Warn, "log lines were lost: the log's output did not take them");
+            text.insert_str(0, &render(&lost.with("lines", sink.lost)));
+        }
+        sink.lost = if sink.output.write_all(text.as_bytes()).is_ok() { 0 } else { sink.lost + 1 };
+    }
+
+    /// Gives lines that still wait a last chance, before the process ends.
+    pub fn flush(&self) {
+        // There is nobody else to tell.
+        let _ = self.sink.lock().unwrap_or_else(PoisonError::into_inner).output.flush();
     }
 }
 

@@ -23,7 +23,7 @@ use detcd_server::config::{self, Config, Logging, Request};
 use detcd_server::flags::help;
 use detcd_server::flags::redact::redacted_args;
 use detcd_server::life::Ended;
-use detcd_server::log::{Format, Line, Log, Severity};
+use detcd_server::log::{Format, Line, LineQueue, Log, Severity};
 use tracing_subscriber::layer::SubscriberExt as _;
 
 use crate::process::signals::Told;
@@ -49,6 +49,7 @@ fn main() -> ExitCode {
             let report = refused.report();
             if let Some(log) = open_log(&Logging::default()) {
                 outcome.lines.iter().chain(&report.lines).for_each(|line| log.write(line));
+                log.flush();
             }
             let _ = std::io::stderr().write_all(report.stderr.as_bytes());
             ExitCode::from(report.exit_code)
@@ -69,14 +70,14 @@ fn print(stdout: &str, stderr: &str) -> ExitCode {
 }
 
 fn open_log(logging: &Logging) -> Option<Log> {
-    match detcd_server::log::open(&logging.outputs) {
-        Ok(sink) => Some(Log::new(logging.threshold, logging.format, sink)),
-        Err(fault) => {
-            let line = Line::new(Severity::Fatal, "cannot open the log").with("error", fault.to_string());
-            Log::new(Severity::Info, Format::Json, Box::new(std::io::stderr())).write(&line.with("hint", fault.hint()));
-            None
-        }
-    }
+    let (error, hint) = match detcd_server::log::open(&logging.outputs).map(LineQueue::start) {
+        Ok(Ok(queue)) => return Some(Log::new(logging.threshold, logging.format, Box::new(queue))),
+        Ok(Err(error)) => (error.to_string(), "raise the limits of threads and memory (ulimit -u, -v)".to_owned()),
+        Err(fault) => (fault.to_string(), fault.hint()),
+    };
+    let line = Line::new(Severity::Fatal, "cannot open the log").with("error", error).with("hint", hint);
+    Log::new(Severity::Info, Format::Json, Box::new(std::io::stderr())).write(&line);
+    None
 }
 
 fn start(config: &Config, told: &Told, words: &[String], lines: &[Line]) -> ExitCode {
@@ -85,28 +86,27 @@ fn start(config: &Config, told: &Told, words: &[String], lines: &[Line]) -> Exit
     tracing::subscriber::set_global_default(subscriber).expect("nobody else sets the subscriber");
     lines.iter().for_each(|line| log.write(line));
     log.write(&Line::new(Severity::Info, "Running: ").with("args", redacted_args(words)));
-    if config.store.memory_lock
-        && let Err(error) = process::memory_lock::lock_memory()
-    {
-        let line = Line::new(Severity::Fatal, "cannot keep the process in memory").with("error", error.to_string());
-        log.write(&line.with(
-            "hint",
-            "let it lock any amount (ulimit -l unlimited, LimitMEMLOCK=infinity), or leave out --memory-mlock",
-        ));
-        return ExitCode::FAILURE;
+    let ended = lock_memory(config).and_then(|()| run(config, told, &log).map_err(|failure| failure.line()));
+    match &ended {
+        Ok(_) => log.write(&Line::new(Severity::Info, "closed etcd server")),
+        Err(line) => log.write(line),
     }
-    let ended = match run(config, told, &log) {
-        Ok(ended) => ended,
-        Err(failure) => {
-            log.write(&failure.line());
-            return ExitCode::FAILURE;
-        }
-    };
-    log.write(&Line::new(Severity::Info, "closed etcd server"));
-    if let Ended::Signal(signal) = ended {
+    log.flush();
+    if let Ok(Ended::Signal(signal)) = ended {
         end_by(signal);
     }
-    ExitCode::SUCCESS
+    if ended.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn lock_memory(config: &Config) -> Result<(), Line> {
+    if !config.store.memory_lock {
+        return Ok(());
+    }
+    process::memory_lock::lock_memory().map_err(|error| {
+        let hint = "let it lock any amount (ulimit -l unlimited, LimitMEMLOCK=infinity), or leave out --memory-mlock";
+        let line = Line::new(Severity::Fatal, "cannot keep the process in memory");
+        line.with("error", error.to_string()).with("hint", hint)
+    })
 }
 
 /// Ends as the signal would have ended a process that does not know it. Process 1 has no default action, and exits well.

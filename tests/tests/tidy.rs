@@ -150,6 +150,7 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
         &["core", "io", "server"],
         &[
             "server/src/run.rs",
+            "server/src/log/queue.rs",
             "server/src/log/rotate.rs",
             "server/src/transport/resolver.rs",
             "server/src/transport/tls/reload.rs",

@@ -1,7 +1,7 @@
 //! A member and the machine's limits: connections, descriptors, processors.
 
 use std::fs::File;
-use std::io::{ErrorKind, Write as _};
+use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::time::{Duration, Instant};
@@ -76,15 +76,15 @@ async fn idle_connections_leave_the_log_and_snapshots_their_files() {
     assert!(1.0 <= metric(&home, "etcd_network_connections_delayed_total{port=\"client\"}"));
 }
 
-/// A container with less than two processors. What holds one request up here is a log that nobody reads.
+/// A container with less than two processors. Every request has a line for a log that nobody reads.
 #[tokio::test]
-async fn with_one_processor_a_request_that_is_held_up_holds_up_no_other() {
+async fn with_one_processor_there_are_two_workers_and_a_stuck_log_holds_up_neither() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path()).with(&["--log-level=warn"]);
+    let home = Home::new(directory.path()).with(&["--log-level=warn", "--warning-unary-request-duration=1ns"]);
     let log = directory.path().join("pipe");
     nix::unistd::mkfifo(&log, Mode::S_IRWXU).unwrap();
     let open = |options: &mut std::fs::OpenOptions| options.custom_flags(OFlag::O_NONBLOCK.bits()).open(&log).unwrap();
-    let _reader = open(File::options().read(true));
+    let mut reader = open(File::options().read(true));
     let mut filler = open(File::options().write(true));
     let log = File::options().write(true).open(&log).unwrap();
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
@@ -100,14 +100,17 @@ async fn with_one_processor_a_request_that_is_held_up_holds_up_no_other() {
         }
     };
     assert_eq!(full.kind(), ErrorKind::WouldBlock);
-    // It is refused with a line in the log, so it waits.
-    let mut held_up = TcpStream::connect(("127.0.0.1", home.peer_port)).unwrap();
-    held_up.write_all(b"POST /raft HTTP/1.1\r\nHost: h\r\nContent-Length: 0\r\n\r\n").unwrap();
     for _ in 0..100 {
         let put = client.put(pb::PutRequest { key: "k".into(), ..Default::default() });
         tokio::time::timeout(PATIENCE, put).await.expect("it is answered").unwrap();
     }
-    held_up.set_nonblocking(true).unwrap();
-    let unanswered = std::io::Read::read(&mut held_up, &mut [0]).unwrap_err();
-    assert_eq!(unanswered.kind(), ErrorKind::WouldBlock, "nothing was held up, and nothing is proved");
+    let threads = std::fs::read_dir(format!("/proc/{}/task", member.id())).unwrap();
+    let names = threads.filter_map(|thread| std::fs::read_to_string(thread.unwrap().path().join("comm")).ok());
+    assert_eq!(names.filter(|name| name.starts_with("tokio-")).count(), 2);
+    let (mut lines, began) = (Vec::new(), Instant::now());
+    while String::from_utf8_lossy(&lines).matches("request stats").count() < 100 {
+        assert!(began.elapsed() < PATIENCE, "lines that waited are lost");
+        assert_eq!(reader.read_to_end(&mut lines).unwrap_err().kind(), ErrorKind::WouldBlock);
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
 }

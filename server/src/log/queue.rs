@@ -1,0 +1,111 @@
+//! A thread between whoever logs and the log's outputs, so that a pipe that nobody reads, or a disk that hangs, does not stop the member.
+//!
+//! Whoever logs waits for the line to be written, so that a crash loses none. Once that takes too long, nobody waits until the outputs have caught up. Lines that find the queue full are refused.
+
+use std::collections::VecDeque;
+use std::io::{self, ErrorKind, Write};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// How long a line may hold up its writer: well below an election timeout.
+const LINE_PATIENCE: Duration = Duration::from_millis(250);
+/// How long the last lines may hold up the end of the process.
+const FLUSH_PATIENCE: Duration = Duration::from_secs(5);
+/// Bytes of lines that wait. The last line may go beyond it.
+const QUEUED_BYTES_MAX: usize = 4 << 20;
+
+/// The way to the thread. Each write is a line.
+pub struct LineQueue(Arc<Shared>);
+
+#[derive(Default)]
+struct Shared {
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    lines: VecDeque<Vec<u8>>,
+    /// Of those, and of the one that is being written.
+    bytes: usize,
+}
+
+impl LineQueue {
+    /// Starts the thread, which lives as long as the process.
+    ///
+    /// # Errors
+    /// The system has no room for it.
+    pub fn start(output: Box<dyn Write + Send>) -> io::Result<Self> {
+        let shared = Arc::new(Shared::default());
+        let writing = Arc::clone(&shared);
+        std::thread::Builder::new().name("detcd-log".to_owned()).spawn(move || writing.write_to(output))?;
+        Ok(Self(shared))
+    }
+}
+
+impl Shared {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn write_to(&self, mut output: Box<dyn Write + Send>) {
+        loop {
+            let waited = self.changed.wait_while(self.lock(), |state| state.lines.is_empty());
+            let line = waited.unwrap_or_else(PoisonError::into_inner).lines.pop_front().expect("it was waited for");
+            // There is nobody else to tell.
+            let _ = output.write_all(&line).and_then(|()| output.flush());
+            self.lock().bytes -= line.len();
+            self.changed.notify_all();
+        }
+    }
+
+    fn wait_until_written(&self, state: MutexGuard<'_, State>, patience: Duration) {
+        drop(self.changed.wait_timeout_while(state, patience, |state| state.bytes > 0));
+    }
+}
+
+impl Write for LineQueue {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let mut state = self.0.lock();
+        if QUEUED_BYTES_MAX <= state.bytes {
+            return Err(ErrorKind::WouldBlock.into());
+        }
+        let is_behind = state.bytes > 0;
+        state.bytes += line.len();
+        state.lines.push_back(line.to_vec());
+        self.0.changed.notify_all();
+        if !is_behind {
+            self.0.wait_until_written(state, LINE_PATIENCE);
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.wait_until_written(self.0.lock(), FLUSH_PATIENCE);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead as _, BufReader};
+
+    use super::*;
+    use crate::log::{Format, Line, Log, Severity};
+
+    #[test]
+    fn lines_wait_within_a_bound_and_the_lost_ones_are_counted() {
+        let (reader, writer) = io::pipe().unwrap();
+        let log = Log::new(Severity::Info, Format::Json, Box::new(LineQueue::start(Box::new(writer)).unwrap()));
+        for number in 0..5 {
+            log.write(&Line::new(Severity::Info, "x".repeat(QUEUED_BYTES_MAX / 2)).with("number", number));
+        }
+        let mut lines = BufReader::new(reader).lines().map(Result::unwrap);
+        for number in 0..2 {
+            assert!(lines.next().unwrap().ends_with(&format!("\"number\":{number}}}")));
+        }
+        log.write(&Line::new(Severity::Info, "again"));
+        assert!(lines.next().unwrap().ends_with("\"lines\":3}"));
+        assert!(lines.next().unwrap().contains("again"));
+    }
+}
