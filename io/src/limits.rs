@@ -66,9 +66,9 @@ pub const WATCH_STREAM_MESSAGES_MAX: usize = 1024;
 pub const WATCH_CHUNK_ROWS: usize = 1_000;
 /// Bytes that laggards are given at once. A revision is never cut.
 pub const WATCH_CHUNK_BYTES: usize = 16 << 20;
-/// The same while more than [`WATCH_WAITING_BYTES`] wait for clients, and what one step reads.
+/// The same where [`WATCH_WAITING_BYTES`] leaves no room for that, and what one step reads.
 pub const WATCH_STEP_BYTES: usize = 1 << 20;
-/// Bytes of changes that wait for the clients of all watch streams, from which on laggards are given less at once.
+/// Bytes of changes that all watch streams hold for their clients. Rather than go beyond it, laggards are given less at once.
 pub const WATCH_WAITING_BYTES: usize = 64 << 20;
 /// Calls under way that ask for a lock, and as many that ask to lead an election: most of them wait. Beyond it: `too many requests`.
 pub const OWNERSHIP_CALLS_MAX: usize = 16_384;

@@ -506,7 +506,7 @@ impl WatchLoad {
         let (outbox, chunk) = (load.limits.outbox, load.limits.chunk);
         load.limits.chunk =
             ChunkSize { rows: chunk.rows.min(8 * outbox.messages), bytes: chunk.bytes.min(4 * outbox.bytes) };
-        load.limits.waiting_bytes = 4 * outbox.bytes;
+        load.limits.waiting_bytes = 4 * outbox.bytes.max(load.limits.chunk.bytes);
         load
     }
 

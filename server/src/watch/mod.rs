@@ -67,7 +67,7 @@ pub struct Limits {
     pub outbox: OutboxSize,
     /// What laggards are given at once.
     pub chunk: ChunkSize,
-    /// Bytes that wait for the clients of all streams, from which on laggards are given a sixteenth at once.
+    /// Bytes that all streams hold for their clients. Where whole chunks would go beyond it, laggards are given a sixteenth at once.
     pub waiting_bytes: usize,
     /// Bytes at which a response is cut for who wants that. `None`: where etcd cuts, half a megabyte beyond the largest request.
     pub fragment_bytes: Option<usize>,
@@ -106,8 +106,8 @@ pub struct Fanout<B> {
 struct Steps<B> {
     /// When followers get the next news.
     news_due: Instant,
-    /// The chunk that is being read for laggards.
-    reading: Option<HistoryRead<B>>,
+    /// The chunk that is being read for laggards, and how large it may become.
+    reading: Option<(HistoryRead<B>, ChunkSize)>,
     pace: CatchUpPacing,
     /// Streams that asked how far their watchers are, and what was written then, which is offered first.
     asked: VecDeque<(i64, StreamId)>,
@@ -393,15 +393,17 @@ impl<B: Backend> Fanout<B> {
     /// One step for laggards.
     fn catch_up(&mut self) -> Result<(), Fault> {
         self.watchers.on_compacted(self.store.compacted(), &mut offer(&self.streams));
-        let mut reading = match self.steps.reading.take() {
-            Some(reading) => reading,
-            None => {
+        let allowed = self.chunk_size();
+        let (mut reading, size) = match self.steps.reading.take() {
+            Some((reading, size)) if size.bytes <= allowed.bytes => (reading, size),
+            // Also if so many laggards have come meanwhile that it would be too large.
+            _ => {
                 let Some(from) = self.watchers.wanted() else { return Ok(()) };
-                HistoryRead::new(&self.store, from, self.watchers.position(), self.chunk_size())
+                (HistoryRead::new(&self.store, from, self.watchers.position(), allowed), allowed)
             }
         };
         match reading.advance()? {
-            Step::More => self.steps.reading = Some(reading),
+            Step::More => self.steps.reading = Some((reading, size)),
             Step::Done(chunk) => self.watchers.on_chunk(&chunk, &mut offer(&self.streams)),
             // The next step ends whoever needed it.
             Step::Compacted => {}
@@ -409,13 +411,14 @@ impl<B: Backend> Fanout<B> {
         Ok(())
     }
 
-    /// How much laggards are given at once. etcd gives a thousand revisions however large they are; here less, while much waits for clients. What a stream has taken out of its outbox is not counted.
+    /// How much laggards are given at once. etcd gives a thousand revisions however large they are; here less, unless there is room for a whole chunk for each of them.
     fn chunk_size(&self) -> ChunkSize {
         if mutated!(ChunkUnbounded) {
             return ChunkSize { rows: usize::MAX, bytes: usize::MAX };
         }
         let Limits { chunk, waiting_bytes, .. } = self.settings.limits;
-        let is_crowded = waiting_bytes as u64 <= self.line.counts.pending_bytes.load(Ordering::Relaxed);
+        let room = (waiting_bytes as u64).saturating_sub(self.line.counts.held_bytes.load(Ordering::Relaxed));
+        let is_crowded = room < chunk.bytes.saturating_mul(self.watchers.slow()) as u64;
         ChunkSize { bytes: if is_crowded { chunk.bytes / CROWDED_PART } else { chunk.bytes }, ..chunk }
     }
 

@@ -81,8 +81,8 @@ pub struct Counts {
     pub events: AtomicU64,
     /// Changes that wait for clients.
     pub pending_events: AtomicU64,
-    /// Their bytes.
-    pub pending_bytes: AtomicU64,
+    /// Their bytes, and those of the largest response of each stream: a client may never take it, and the stream's encoder keeps a buffer of that size.
+    pub held_bytes: AtomicU64,
     /// The most bytes that changes ever waited with, one message alone apart, since start.
     pub fullest_bytes: AtomicU64,
     /// The most messages that ever waited on one stream, answers apart, since start.
@@ -133,6 +133,8 @@ pub(crate) struct Outbox {
 struct State {
     queue: VecDeque<Queued>,
     bytes: usize,
+    /// Bytes of the largest message that has left the queue.
+    largest: usize,
     /// Messages that are no answers.
     messages: usize,
     /// Something was refused since the reader made room.
@@ -167,7 +169,7 @@ impl Outbox {
             return SendResult::Full;
         }
         self.line.counts.pending_events.fetch_add(events, Ordering::Relaxed);
-        self.line.counts.pending_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.line.counts.held_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         state.bytes += bytes;
         if 0 < state.messages {
             self.line.counts.fullest_bytes.fetch_max(state.bytes as u64, Ordering::Relaxed);
@@ -220,7 +222,8 @@ impl Outbox {
         if let Message::Delivery(delivery) = &message {
             let (bytes, events) = cost(delivery);
             state.bytes -= bytes;
-            self.line.counts.pending_bytes.fetch_sub(bytes as u64, Ordering::Relaxed);
+            self.line.counts.held_bytes.fetch_sub(bytes.min(state.largest) as u64, Ordering::Relaxed);
+            state.largest = state.largest.max(bytes);
             self.line.counts.pending_events.fetch_sub(events, Ordering::Relaxed);
             self.line.counts.events.fetch_add(events, Ordering::Relaxed);
         }
@@ -236,14 +239,15 @@ impl Outbox {
     pub(crate) fn close(&self) {
         let mut state = self.lock();
         state.is_closed = true;
-        let (queue, bytes) = (std::mem::take(&mut state.queue), std::mem::take(&mut state.bytes));
+        let queue = std::mem::take(&mut state.queue);
+        let bytes = std::mem::take(&mut state.bytes) + std::mem::take(&mut state.largest);
         drop(state);
         let events = |queued: &Queued| match &queued.message {
             Message::Delivery(delivery) => cost(delivery).1,
             _ => 0,
         };
         self.line.counts.pending_events.fetch_sub(queue.iter().map(events).sum(), Ordering::Relaxed);
-        self.line.counts.pending_bytes.fetch_sub(bytes as u64, Ordering::Relaxed);
+        self.line.counts.held_bytes.fetch_sub(bytes as u64, Ordering::Relaxed);
         self.line.tell(|turns| turns.closed.push(self.id));
     }
 
@@ -345,11 +349,14 @@ mod tests {
         assert_eq!(outbox.offer(delivery(5_000)), SendResult::Yes);
         assert_eq!(outbox.offer(delivery(0)), SendResult::Full);
         assert_eq!(fullest(&outbox), (0, 1), "one message alone does not count");
-        assert!(5_000 <= outbox.line.counts.pending_bytes.load(Ordering::Relaxed));
+        assert!(5_000 <= outbox.line.counts.held_bytes.load(Ordering::Relaxed));
         assert!(pop(&outbox).is_some());
-        assert_eq!(outbox.line.counts.pending_bytes.load(Ordering::Relaxed), 0);
         assert_eq!(outbox.line.take().drained, [StreamId(1)]);
         assert_eq!(outbox.offer(delivery(0)), SendResult::Yes);
+        assert!(pop(&outbox).is_some());
+        assert_eq!(outbox.line.counts.held_bytes.load(Ordering::Relaxed), cost(&delivery(5_000)).0 as u64);
+        outbox.close();
+        assert_eq!(outbox.line.counts.held_bytes.load(Ordering::Relaxed), 0);
     }
 
     #[test]
@@ -372,7 +379,7 @@ mod tests {
         outbox.end(Status::unavailable("over"));
         outbox.close();
         assert_eq!((outbox.offer(delivery(1)), pending(&outbox)), (SendResult::Yes, 0));
-        assert_eq!(outbox.line.counts.pending_bytes.load(Ordering::Relaxed), 0);
+        assert_eq!(outbox.line.counts.held_bytes.load(Ordering::Relaxed), 0);
         assert_eq!(outbox.line.take().closed, [StreamId(1)]);
         let end = outbox.poll_next(&Context::from_waker(Waker::noop()));
         assert!(matches!(end, Poll::Ready(Err(status)) if status.message() == "over"));

@@ -417,3 +417,23 @@ async fn a_member_that_ends_serves_watchers_to_the_last() {
     assert!((6.5..12.0).contains(&seconds), "{seconds} s");
     assert_eq!(std::os::unix::process::ExitStatusExt::signal(&member.wait()), Some(15));
 }
+
+#[tokio::test]
+async fn a_long_past_comes_at_once_only_while_all_streams_together_hold_little() {
+    let directory = tempfile::tempdir().unwrap();
+    let home = Home::new(directory.path());
+    let (_member, mut kv) = home.start().await;
+    for _ in 0..3 {
+        let put = pb::PutRequest { key: "k".into(), value: vec![b'v'; 1 << 20].into(), ..Default::default() };
+        kv.put(put).await.unwrap();
+    }
+    let (mut open, mut events) = (Vec::new(), Vec::new());
+    for _ in 0..20 {
+        let mut watcher = Watcher::open(&home).await;
+        watcher.create(pb::WatchCreateRequest { start_revision: 1, ..prefix("k") }).await;
+        events.push(watcher.next().await.events.len());
+        open.push(watcher);
+    }
+    // Sixteen times 3 MiB leave no room for a chunk of 16 in 64.
+    assert_eq!(events, [[3; 16].as_slice(), &[1; 4]].concat());
+}
