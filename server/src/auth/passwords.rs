@@ -106,7 +106,11 @@ impl Jobs {
             self.forget_those_who_left();
         }
         if PASSWORDS_WAITING_MAX <= self.count {
-            return Err(PasswordError::Busy);
+            // A storm for one user must not keep all others out: the longest queue gives up its last place.
+            let own = self.by_user.get(user).map_or(0, VecDeque::len);
+            let longest = self.by_user.values_mut().max_by_key(|waiting| waiting.len());
+            longest.filter(|longest| own + 1 < longest.len()).ok_or(PasswordError::Busy)?.pop_back();
+            self.count -= 1;
         }
         self.count += 1;
         self.by_user.entry(user.to_owned()).or_default().push_back(job);
@@ -301,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_left_makes_room_when_too_many_wait() {
+    fn when_too_many_wait_room_is_made_by_who_has_left_or_has_most() {
         let mut jobs = Jobs::default();
         let mut answers = VecDeque::new();
         for _ in 0..PASSWORDS_WAITING_MAX {
@@ -309,10 +313,13 @@ mod tests {
             jobs.push("u", job).expect("there is room");
             answers.push_back(answered);
         }
-        assert_eq!(jobs.push("v", job("").0), Err(PasswordError::Busy));
+        assert_eq!(jobs.push("u", job("").0), Err(PasswordError::Busy));
         answers.pop_front();
-        let (job, _answered) = job("");
-        assert_eq!(jobs.push("v", job), Ok(()));
+        let (last, mut answered) = job("");
+        assert_eq!(jobs.push("u", last), Ok(()));
+        assert_eq!(jobs.push("v", job("").0), Ok(()));
+        assert_eq!(answered.try_recv(), Err(oneshot::error::TryRecvError::Closed));
+        assert_eq!(jobs.count, PASSWORDS_WAITING_MAX);
     }
 
     #[test]
