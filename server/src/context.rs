@@ -176,6 +176,22 @@ impl Default for ServiceCounters {
     }
 }
 
+/// Counts a proposal as pending until it is answered, or its client gives up.
+struct Pending<'a>(&'a AtomicU64);
+
+impl<'a> Pending<'a> {
+    fn count(pending: &'a AtomicU64) -> Self {
+        pending.fetch_add(1, Ordering::Relaxed);
+        Self(pending)
+    }
+}
+
+impl Drop for Pending<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
 /// A member, as its services see it. Clones share it.
 pub struct ServerContext<B> {
     inner: Arc<Inner<B>>,
@@ -437,10 +453,9 @@ impl<B: Backend> ServerContext<B> {
         leaderless: &AtomicBool,
     ) -> Result<Applied, Status> {
         let counts = &self.inner.counts;
-        counts.proposals_pending.fetch_add(1, Ordering::Relaxed);
+        let _pending = Pending::count(&counts.proposals_pending);
         let began = Instant::now();
         let waited = tokio::time::timeout(self.inner.limits.timeout, proposing).await;
-        counts.proposals_pending.fetch_sub(1, Ordering::Relaxed);
         let answer = match waited {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(why)) => Err(status::status(status::unanswered(why))),
