@@ -1,6 +1,6 @@
 //! What callers say to the driver, and what they get back.
 //!
-//! A [`DriverHandle`] is a cheap clone in every service. It never waits for room: a full queue is an answer.
+//! A [`DriverHandle`] is a cheap clone in every service. Whether a full queue is an answer or a wait depends on who asks: [`WhenFull`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,6 +9,7 @@ use bytes::Bytes;
 use detcd_core::ids::{Index, MemberId, Term, Ticket};
 use detcd_core::raft::{EntryKind, Refusal};
 use detcd_core::reply::{Rejected, Reply};
+use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::gauges::Gauges;
@@ -98,6 +99,15 @@ pub enum ProposeError {
     Stopped,
 }
 
+/// What becomes of a request that finds the driver's queue full.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum WhenFull {
+    /// It gets [`ProposeError::TooManyRequests`].
+    Refuse,
+    /// It gets the next free place, before all that would be refused.
+    Wait,
+}
+
 /// The services' end of the driver's queue.
 #[derive(Clone, Debug)]
 pub struct DriverHandle {
@@ -139,14 +149,10 @@ impl DriverHandle {
     ///
     /// # Errors
     /// [`ProposeError`]; the request may still be carried out later, except after `TooManyRequests` and `NoSpace`.
-    pub async fn propose(
-        &self,
-        ticket: Ticket,
-        payload: Bytes,
-        only_in: Option<Term>,
-    ) -> Result<Applied, ProposeError> {
+    pub async fn propose(&self, ticket: Ticket, payload: Bytes, when_full: WhenFull) -> Result<Applied, ProposeError> {
         let (answer, answered) = oneshot::channel();
-        self.ask(Request::Propose { ticket, kind: EntryKind::Normal, payload, only_in, answer })?;
+        self.ask(Request::Propose { ticket, kind: EntryKind::Normal, payload, only_in: None, answer }, when_full)
+            .await?;
         answered.await.unwrap_or(Err(ProposeError::Stopped))
     }
 
@@ -156,7 +162,8 @@ impl DriverHandle {
     /// [`ProposeError`]; the change may still be carried out later.
     pub async fn propose_change(&self, ticket: Ticket, payload: Bytes) -> Result<Applied, ProposeError> {
         let (answer, answered) = oneshot::channel();
-        self.ask(Request::Propose { ticket, kind: EntryKind::ConfChange, payload, only_in: None, answer })?;
+        let change = Request::Propose { ticket, kind: EntryKind::ConfChange, payload, only_in: None, answer };
+        self.ask(change, WhenFull::Wait).await?;
         answered.await.unwrap_or(Err(ProposeError::Stopped))
     }
 
@@ -166,7 +173,7 @@ impl DriverHandle {
     /// [`ProposeError`].
     pub async fn progress(&self, of: MemberId) -> Result<Option<Progress>, ProposeError> {
         let (answer, answered) = oneshot::channel();
-        self.ask(Request::Progress { of, answer })?;
+        self.ask(Request::Progress { of, answer }, WhenFull::Wait).await?;
         answered.await.map_err(|_| ProposeError::Stopped)
     }
 
@@ -174,25 +181,25 @@ impl DriverHandle {
     ///
     /// # Errors
     /// [`ProposeError`].
-    pub fn transfer(&self, to: MemberId) -> Result<(), ProposeError> {
-        self.ask(Request::Transfer { to })
+    pub async fn transfer(&self, to: MemberId) -> Result<(), ProposeError> {
+        self.ask(Request::Transfer { to }, WhenFull::Wait).await
     }
 
     /// Takes so many ticks off the wait for a leader that is under way, if there is none.
     ///
     /// # Errors
     /// [`ProposeError`].
-    pub fn advance_election(&self, ticks: u32) -> Result<(), ProposeError> {
-        self.ask(Request::AdvanceElection { ticks })
+    pub async fn advance_election(&self, ticks: u32) -> Result<(), ProposeError> {
+        self.ask(Request::AdvanceElection { ticks }, WhenFull::Wait).await
     }
 
     /// Waits until the store here has everything that was committed when this was called.
     ///
     /// # Errors
     /// [`ProposeError`].
-    pub async fn read_barrier(&self) -> Result<(), ProposeError> {
+    pub async fn read_barrier(&self, when_full: WhenFull) -> Result<(), ProposeError> {
         let (answer, answered) = oneshot::channel();
-        self.ask(Request::Read { answer })?;
+        self.ask(Request::Read { answer }, when_full).await?;
         answered.await.unwrap_or(Err(ProposeError::Stopped))
     }
 
@@ -202,8 +209,7 @@ impl DriverHandle {
     /// [`ProposeError`].
     pub async fn flush(&self) -> Result<(), ProposeError> {
         let (answer, answered) = oneshot::channel();
-        // This one waits for room: it is the member's own housekeeping, and few ask for it.
-        self.asks.send(Request::Flush { answer }).await.map_err(|_| ProposeError::Stopped)?;
+        self.ask(Request::Flush { answer }, WhenFull::Wait).await?;
         answered.await.map_err(|_| ProposeError::Stopped)
     }
 
@@ -254,11 +260,14 @@ impl DriverHandle {
         self.asks.closed().await;
     }
 
-    fn ask(&self, ask: Request) -> Result<(), ProposeError> {
-        self.asks.try_send(ask).map_err(|error| match error {
-            mpsc::error::TrySendError::Full(_) => ProposeError::TooManyRequests,
-            mpsc::error::TrySendError::Closed(_) => ProposeError::Stopped,
-        })
+    async fn ask(&self, ask: Request, when_full: WhenFull) -> Result<(), ProposeError> {
+        match self.asks.try_send(ask) {
+            Ok(()) => Ok(()),
+            Err(TrySendError::Closed(_)) => Err(ProposeError::Stopped),
+            Err(TrySendError::Full(_)) if when_full == WhenFull::Refuse => Err(ProposeError::TooManyRequests),
+            // Boxed, so that what is rare does not make the future of every request larger.
+            Err(TrySendError::Full(ask)) => Box::pin(self.asks.send(ask)).await.map_err(|_| ProposeError::Stopped),
+        }
     }
 }
 

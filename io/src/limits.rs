@@ -1,7 +1,9 @@
 //! Every bound of the member's machinery, and how they relate. Full always has a defined answer, named beside each.
 
-/// Requests waiting to reach the driver. Full: the caller gets `too many requests`.
+/// Requests waiting to reach the driver. Full: those of a busy connection get `too many requests`, others wait.
 pub const ASKS_MAX: usize = 4096;
+/// Open streams from which on a connection is busy. So no more requests of one connection wait for room in a queue.
+pub const BUSY_CONNECTION_STREAMS: usize = 16;
 /// Requests the driver takes up before it hands on what they caused.
 pub const ASKS_PER_TURN: usize = 1024;
 /// Requests of the lessor and of renewals, which must not wait behind a flood of others. Full: the lessor tries again, a renewal waits.

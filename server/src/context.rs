@@ -14,7 +14,7 @@ use detcd_io::clock::Instant;
 use detcd_io::codec::entry::{self, Field};
 use detcd_io::copier::CopierHandle;
 use detcd_io::fault::Fault;
-use detcd_io::handle::{Applied, DriverHandle, ProposeError};
+use detcd_io::handle::{Applied, DriverHandle, ProposeError, WhenFull};
 use detcd_io::limits;
 use detcd_io::peer::Transport;
 use detcd_io::stats::ops::{self, Op};
@@ -33,6 +33,7 @@ use crate::auth::{Administrator, Caller};
 use crate::cluster::forward::MemberClient;
 use crate::cluster::promotions::Promotions;
 use crate::corruption::found::Found;
+use crate::overload;
 use crate::respond::reply_budget::ReplyBudget;
 use crate::status::{self, Refused};
 use crate::watch::handle::FanoutHandle;
@@ -411,7 +412,7 @@ impl<B: Backend> ServerContext<B> {
         }
         let leaderless = AtomicBool::new(false);
         let is_urgent = field == Field::LeaseRevoke && self.inner.limits.revokes_first;
-        let proposing = self.propose_to_leader((ticket, &payload), is_urgent, &leaderless);
+        let proposing = self.propose_to_leader((ticket, &payload), is_urgent, caller.when_full, &leaderless);
         let answer = self.wait_for_answer(proposing, &leaderless).await?;
         if let Err(why) = answer.reply {
             self.on_rejected(caller, &payload, why);
@@ -434,7 +435,8 @@ impl<B: Backend> ServerContext<B> {
         let proposing = async {
             loop {
                 leaderless.store(self.inner.driver.gauges().leader().is_none(), Ordering::Relaxed);
-                match self.inner.driver.propose_change(ticket, payload.clone()).await {
+                let propose = || self.inner.driver.propose_change(ticket, payload.clone());
+                match overload::retry(WhenFull::Wait, propose).await {
                     // Nothing was appended; the change before it will be over soon.
                     Err(ProposeError::Refused(why @ (Refusal::NoLeader | Refusal::ChangePending))) => {
                         leaderless.store(why == Refusal::NoLeader, Ordering::Relaxed);
@@ -493,6 +495,7 @@ impl<B: Backend> ServerContext<B> {
         &self,
         (ticket, payload): (Ticket, &Bytes),
         is_urgent: bool,
+        when_full: WhenFull,
         leaderless: &AtomicBool,
     ) -> Result<Applied, ProposeError> {
         let driver = &self.inner.driver;
@@ -500,7 +503,7 @@ impl<B: Backend> ServerContext<B> {
             leaderless.store(driver.gauges().leader().is_none(), Ordering::Relaxed);
             let answered = match is_urgent {
                 true => driver.propose_urgently(ticket, payload.clone(), None).await,
-                false => driver.propose(ticket, payload.clone(), None).await,
+                false => overload::retry(when_full, || driver.propose(ticket, payload.clone(), when_full)).await,
             };
             match answered {
                 Err(ProposeError::Refused(Refusal::NoLeader)) => {
@@ -516,10 +519,10 @@ impl<B: Backend> ServerContext<B> {
     ///
     /// # Errors
     /// No leader within the request timeout, or it changed meanwhile.
-    pub async fn read_barrier(&self) -> Result<(), Status> {
+    pub async fn read_barrier(&self, caller: &Caller) -> Result<(), Status> {
         let asking = async {
             loop {
-                match self.inner.driver.read_barrier().await {
+                match overload::retry(caller.when_full, || self.inner.driver.read_barrier(caller.when_full)).await {
                     Err(ProposeError::Refused(Refusal::NoLeader)) => tokio::time::sleep(LEADER_POLL).await,
                     answered => return answered,
                 }

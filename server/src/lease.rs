@@ -182,7 +182,7 @@ impl<B: Backend> ServerContext<B> {
     /// Asks for a right that depends on a lease's keys. Those of one that was granted through a faster member are waited for.
     async fn permit_lease(&self, caller: &Caller, action: Action<'_>, id: LeaseId) -> Result<Permit, Status> {
         if self.store().is_auth_enabled() && self.store().lease(id).is_none() {
-            self.read_barrier().await?;
+            self.read_barrier(caller).await?;
         }
         self.permit(caller, action).await
     }

@@ -20,12 +20,14 @@ use detcd_core::reply::Rejected;
 use detcd_core::watch::Create;
 use detcd_io::clock::wall_millis;
 use detcd_io::codec::entry;
+use detcd_io::handle::WhenFull;
 use detcd_io::store::backend::Backend;
 use tonic::{Request, Status};
 
 use self::authenticator::TokenKind;
 use crate::certificate::ClientCertificate;
 use crate::context::ServerContext;
+use crate::overload::BusyConnection;
 use crate::status;
 
 /// Where clients and gateways put their token.
@@ -38,6 +40,8 @@ pub struct Caller {
     who: Who,
     /// The type of the request, for those who are told of refusals.
     request: &'static str,
+    /// Whether the request may wait while the member has too many.
+    pub(crate) when_full: WhenFull,
 }
 
 #[derive(Clone, Debug)]
@@ -57,7 +61,7 @@ enum Who {
 
 impl Caller {
     /// What a member does by itself, or for another member.
-    pub const MEMBER: Self = Self { who: Who::Member, request: "" };
+    pub const MEMBER: Self = Self { who: Who::Member, request: "", when_full: WhenFull::Wait };
 
     /// Whoever sent this request. A token counts more than a certificate, also a wrong one.
     pub(crate) fn of<T>(request: &Request<T>) -> Self {
@@ -68,12 +72,14 @@ impl Caller {
         let certificate = certificate.filter(|_| metadata.get("grpcgateway-accept").is_none());
         let certified = certificate.map(|certificate| Arc::clone(&certificate.common_name));
         let who = Who::Client { token: token.map(|token| text(token.as_bytes())), certified };
-        Self { who, request: refusals::path::<T>() }
+        let when_full = request.extensions().get::<BusyConnection>().map_or(WhenFull::Wait, |_| WhenFull::Refuse);
+        Self { who, request: refusals::path::<T>(), when_full }
     }
 
     /// Whoever sent this token, if any, with a `T`.
     pub fn with_token<T>(token: Option<&[u8]>) -> Self {
-        Self { who: Who::Client { token: token.map(text), certified: None }, request: refusals::path::<T>() }
+        let who = Who::Client { token: token.map(text), certified: None };
+        Self { who, request: refusals::path::<T>(), when_full: WhenFull::Wait }
     }
 
     /// The token, for another member that has to check it, too.
@@ -143,7 +149,7 @@ impl<B: Backend> ServerContext<B> {
             && self.store().is_auth_enabled()
         {
             let known = match self.auth().tokens() {
-                TokenKind::Simple => self.user_of_token(token).await,
+                TokenKind::Simple => self.user_of_token(caller, token).await,
                 TokenKind::Jwt(jwt) => jwt.read(token, Duration::from_millis(wall_millis())),
                 TokenKind::None => None,
             };
@@ -165,15 +171,15 @@ impl<B: Backend> ServerContext<B> {
             Ok(info) if !info.username.is_empty() => Who::User(info.username),
             _ => caller.who.clone(),
         };
-        Caller { who, request: caller.request }
+        Caller { who, ..*caller }
     }
 
     /// Whose simple token this is. It holds for users and roles as they are now.
-    async fn user_of_token(&self, token: &str) -> Option<AuthInfo> {
+    async fn user_of_token(&self, caller: &Caller, token: &str) -> Option<AuthInfo> {
         let mut known = self.store().user_of_token(token);
         if known.is_none() && is_ahead(token, self.driver().gauges().applied()) {
             // Another member gave it, in an entry that is on its way here.
-            self.read_barrier().await.ok()?;
+            self.read_barrier(caller).await.ok()?;
             known = self.store().user_of_token(token);
         }
         known.map(|username| AuthInfo { username, revision: self.store().auth().revision() })

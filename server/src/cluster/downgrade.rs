@@ -19,10 +19,10 @@ impl<B: Backend> ServerContext<B> {
     ///
     /// # Errors
     /// etcd's status.
-    pub async fn validate_downgrade(&self, _: &Administrator, target: &str) -> Result<String, Status> {
+    pub async fn validate_downgrade(&self, by: &Administrator, target: &str) -> Result<String, Status> {
         let target = parse(target).ok_or(Refused::DowngradeFormat)?;
         let version = self.store().membership().cluster_version().ok_or(Refused::NoClusterVersion)?;
-        self.check_downgrade(target).await?;
+        self.check_downgrade(by, target).await?;
         Ok(shown(version))
     }
 
@@ -32,7 +32,7 @@ impl<B: Backend> ServerContext<B> {
     /// etcd's status.
     pub async fn enable_downgrade(&self, by: &Administrator, target: &str) -> Result<String, Status> {
         let target = parse(target).ok_or(Refused::DowngradeFormat)?;
-        self.check_downgrade(target).await?;
+        self.check_downgrade(by, target).await?;
         let set = membershippb::DowngradeInfoSetRequest { enabled: true, ver: target.to_string() };
         self.set_downgrade(by, &set).await?;
         Ok(self.shown_version())
@@ -47,7 +47,7 @@ impl<B: Backend> ServerContext<B> {
     }
 
     async fn try_cancel(&self, by: &Administrator) -> Result<(), Status> {
-        self.read_barrier().await?;
+        self.read_barrier(by.caller()).await?;
         if !self.store().membership().downgrade().enabled {
             return Err(Refused::NoDowngrade.into());
         }
@@ -55,8 +55,8 @@ impl<B: Backend> ServerContext<B> {
         self.set_downgrade(by, &set).await
     }
 
-    async fn check_downgrade(&self, target: Version) -> Result<(), Status> {
-        self.read_barrier().await?;
+    async fn check_downgrade(&self, by: &Administrator, target: Version) -> Result<(), Status> {
+        self.read_barrier(by.caller()).await?;
         may_downgrade(&self.store().membership(), target).map_err(Status::from)
     }
 

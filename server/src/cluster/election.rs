@@ -27,7 +27,7 @@ pub async fn advance<B: Backend>(member: &ServerContext<B>, raft: Raft) {
             let is_first = raft.pre_vote && first == member.identity().member;
             // No wait is as long as two election timeouts.
             let ticks = if is_first { 2 * raft.election_ticks } else { raft.election_ticks.saturating_sub(TICKS_LEFT) };
-            if driver.advance_election(u32::try_from(ticks).unwrap_or(u32::MAX)).is_ok() {
+            if driver.advance_election(u32::try_from(ticks).unwrap_or(u32::MAX)).await.is_ok() {
                 tracing::info!(ticks, "connected to a majority; shortening the first wait for a leader");
                 return;
             }

@@ -144,7 +144,7 @@ impl<B: Backend> ServerContext<B> {
             return Err(Refused::BadTransferee.into());
         }
         self.remember_leases().await;
-        self.driver().transfer(to).map_err(|why| status::status(status::unanswered(why)))?;
+        self.driver().transfer(to).await.map_err(|why| status::status(status::unanswered(why)))?;
         while gauges.leader() != Some(to) {
             if self.driver().is_closed() {
                 return Err(Refused::Stopped.into());

@@ -92,7 +92,7 @@ impl<B: Backend> Comparer<B> {
         let own = hashes::own(member, store.current()).await?;
         let told = hashes::others(member, own.revision, PATIENCE).await;
         // What the others knew when they answered was committed, and is applied here behind this.
-        member.read_barrier().await.ok()?;
+        member.read_barrier(&Caller::MEMBER).await.ok()?;
         let (current, compacted) = (store.current(), store.compacted());
         let is_ahead = |told: &HashTold| current < told.current || compacted < told.compacted;
         let others: Vec<_> = told.iter().map(|(id, told)| hashes::seen_there(*id, told, is_ahead(told))).collect();

@@ -20,6 +20,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version};
 use axum::routing::any;
 use detcd_server::certificate::ClientCertificate;
+use detcd_server::overload::BusyConnection;
 use tonic::{Code, Status};
 
 use self::answers::Answers;
@@ -81,6 +82,9 @@ impl Gateway {
         *request.uri_mut() = method.path.parse().expect("a path");
         *request.version_mut() = Version::HTTP_2;
         *request.headers_mut() = headers;
+        if let Some(busy) = head.extensions.get::<BusyConnection>() {
+            request.extensions_mut().insert(*busy);
+        }
         let (head, body) = self.services.answer(request).await.into_parts();
         let mut answers = Answers::new(method, body, patience);
         let begun = match Status::from_header_map(&head.headers) {

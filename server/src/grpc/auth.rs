@@ -137,9 +137,9 @@ impl<B: Backend> Auth for AuthService<B> {
         request: Request<pb::AuthenticateRequest>,
     ) -> Result<Response<pb::AuthenticateResponse>, Status> {
         // Whoever asks for a token may have an old one, which is no matter.
-        drop(self.member.check_metadata(&request)?);
+        let caller = self.member.check_metadata(&request)?;
         let request = request.into_inner();
-        self.member.read_barrier().await?;
+        self.member.read_barrier(&caller).await?;
         loop {
             let revision = self.check_password(&request).await?;
             let prefix = self.member.auth().token_prefix();

@@ -48,7 +48,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
     ) -> Result<Response<pb::MemberListResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
         if request.get_ref().linearizable {
-            self.member.read_barrier().await?;
+            self.member.read_barrier(&caller).await?;
         }
         let _known = self.member.permit(&caller, Action::BeKnown).await?;
         let members = self.member.store().membership().iter().map(member).collect();

@@ -19,7 +19,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::snapshot;
-use crate::auth::Administrator;
+use crate::auth::{Administrator, Caller};
 use crate::context::{ServerContext, VERSION, respond};
 use crate::corruption::hashes::{NotHashed, hash_keys};
 use crate::status::{self, Refused};
@@ -96,8 +96,8 @@ fn errors(leaderless: bool, alarms: &Alarms) -> Vec<String> {
 
 impl<B: Backend> MaintenanceService<B> {
     /// The raised alarms, by a read: the log, through which they are asked for otherwise, takes nothing more on a full disk.
-    async fn alarms(&self, request: &pb::AlarmRequest) -> Result<Response<pb::AlarmResponse>, Status> {
-        self.member.read_barrier().await?;
+    async fn alarms(&self, caller: &Caller, request: &pb::AlarmRequest) -> Result<Response<pb::AlarmResponse>, Status> {
+        self.member.read_barrier(caller).await?;
         let store = self.member.store();
         let alarms = store.alarms().of_kind(AlarmKind::from_number(request.alarm)).map(alarm_member).collect();
         respond(pb::AlarmResponse { header: Some(self.member.header(store.current())), alarms })
@@ -162,7 +162,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
             return Err(Status::invalid_argument(format!("etcdserver: unknown alarm action {number}")));
         }
         if is_question && self.member.driver().gauges().no_room() {
-            return self.alarms(&request).await;
+            return self.alarms(&caller, &request).await;
         }
         let answer = self.member.propose(&caller, Field::Alarm, &request).await?;
         let reply = answer.reply.map_err(|why| status::status(status::rejected(why)))?;

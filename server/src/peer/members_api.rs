@@ -134,7 +134,7 @@ async fn downgrade_enabled<B: Backend>(
     if let Some(refused) = refuse_method(&method, &Method::GET) {
         return refused;
     }
-    let response = match member.read_barrier().await {
+    let response = match member.read_barrier(&Caller::MEMBER).await {
         Ok(()) => says("text/plain", member.store().membership().downgrade().enabled.to_string()),
         Err(refused) => {
             let said = format!("failed linearized read: {}\n", refused.message());

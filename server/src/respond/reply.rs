@@ -192,7 +192,7 @@ impl<B: Backend> ServerContext<B> {
         request: &RangeRequest,
     ) -> Result<(RangeReply, ReplyBuilder<'_, B>), Status> {
         if !request.serializable {
-            self.read_barrier().await?;
+            self.read_barrier(caller).await?;
         }
         let permit = self.permit(caller, Action::Range(request)).await?;
         let began = Instant::now();

@@ -8,8 +8,10 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::http::{Request, Response, Version};
+use detcd_io::limits::BUSY_CONNECTION_STREAMS;
 use detcd_server::certificate::ClientCertificate;
 use detcd_server::config::Keepalive;
+use detcd_server::overload::BusyConnection;
 use futures_util::future::Either;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -134,10 +136,12 @@ async fn one((accepted, _place): (Accepted, Place), answering: Answering, rules:
         Speaks::Both | Speaks::Http => builder,
     };
     let takeover = Takeover::default();
-    let offered = takeover.clone();
+    let (offered, counted) = (takeover.clone(), output.clone());
     let service = service_fn(move |mut request: Request<Incoming>| {
         if request.version() < Version::HTTP_2 {
             request.extensions_mut().insert(offered.clone());
+        } else if BUSY_CONNECTION_STREAMS <= counted.add_stream() {
+            request.extensions_mut().insert(BusyConnection);
         }
         if is_secured {
             request.extensions_mut().insert(Secured);

@@ -54,6 +54,11 @@ impl BufferedSocket {
         self.streams.store(streams, Ordering::Relaxed);
     }
 
+    /// One more is, until they are counted again. Answers how many were open before.
+    pub(crate) fn add_stream(&self) -> usize {
+        self.streams.fetch_add(1, Ordering::Relaxed)
+    }
+
     /// Gives a client that was sent away the time to read why: a connection that is closed on unread bytes takes back what was said last.
     pub(crate) async fn see_off(self) {
         if !self.lock().is_leaving {

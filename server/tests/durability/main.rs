@@ -10,8 +10,11 @@ use std::time::Duration;
 use detcd_io::fault::Fault;
 use detcd_io::limits;
 use detcd_proto::etcdserverpb as pb;
+use detcd_proto::etcdserverpb::kv_server::Kv as _;
 use detcd_proto::etcdserverpb::maintenance_server::Maintenance as _;
+use detcd_server::grpc::kv::KvService;
 use detcd_server::grpc::maintenance::MaintenanceService;
+use detcd_server::overload::BusyConnection;
 use tonic::{Code, Request, Status};
 
 use crate::member::{Life, World, settle};
@@ -148,11 +151,15 @@ async fn a_full_queue_is_an_answer() {
     let mut life = world.assemble().await;
     let waiting: Vec<_> = (0..limits::ASKS_MAX).map(|number| life.put(value(number))).collect();
     tokio::task::yield_now().await;
-    let status = life.put("one too many").await.unwrap().expect_err("the queue is full");
+    let modest = life.put("it waits for room");
+    let mut busy = Request::new(pb::PutRequest { key: "one too many".into(), ..Default::default() });
+    busy.extensions_mut().insert(BusyConnection);
+    tokio::task::yield_now().await;
+    let status = KvService::new(life.member.clone()).put(busy).await.expect_err("the queue is full");
     assert_eq!((status.code(), status.message()), (Code::Unknown, "etcdserver: too many requests"));
     assert!(!waiting.iter().any(|put| put.is_finished()));
     life.release();
-    for put in waiting {
+    for put in waiting.into_iter().chain([modest]) {
         put.await.unwrap().unwrap();
     }
 }

@@ -20,6 +20,7 @@ use detcd_io::store::buckets::Bucket;
 use detcd_io::store::memory::{MemoryBackend, MemoryFrozen};
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::etcdserverpb::kv_server::Kv as _;
+use detcd_server::auth::Caller;
 use detcd_server::cluster::forward::NoMembers;
 use detcd_server::compose::{Assembled, Surroundings, assemble, lease_rules};
 use detcd_server::config::{self, Config};
@@ -148,7 +149,7 @@ impl World {
     pub(crate) async fn live(&self) -> Life {
         let mut life = self.assemble().await;
         life.release();
-        life.member.read_barrier().await.unwrap();
+        life.member.read_barrier(&Caller::MEMBER).await.unwrap();
         life
     }
 }

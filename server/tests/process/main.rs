@@ -20,6 +20,7 @@ mod maintenance;
 mod member;
 mod monitoring;
 mod network;
+mod overload;
 mod packed;
 mod quota;
 mod refusals;

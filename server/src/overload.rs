@@ -1,0 +1,53 @@
+//! Who is refused when a member has more requests than it can take: those who cause it.
+//!
+//! Requests of a connection that has many under way get `too many requests`. All others wait for room: probes, an operator's tool, the member itself, clients that ask for little.
+
+use std::time::Duration;
+
+use detcd_io::handle::{ProposeError, WhenFull};
+
+/// Between two attempts of a request that the driver refused because apply or followers lag.
+const PAUSE: Duration = Duration::from_millis(5);
+/// Attempts after which it is refused after all: that is no flood, but a disk that is stuck.
+const ATTEMPTS_MAX: usize = 400;
+
+/// Goes with a request whose connection has [many streams](detcd_io::limits::BUSY_CONNECTION_STREAMS) open.
+#[derive(Clone, Copy, Debug)]
+pub struct BusyConnection;
+
+/// Asks the driver, and again while it has too many requests, if the caller may wait. What it refuses for that was not carried out.
+pub(crate) async fn retry<T, F>(when_full: WhenFull, ask: impl Fn() -> F) -> Result<T, ProposeError>
+where
+    F: Future<Output = Result<T, ProposeError>>,
+{
+    for _ in 0..ATTEMPTS_MAX {
+        match ask().await {
+            Err(ProposeError::TooManyRequests) if when_full == WhenFull::Wait => {}
+            answered => return answered,
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+    Err(ProposeError::TooManyRequests)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_who_may_wait_asks_again_and_only_what_was_not_carried_out() {
+        let too_many = ProposeError::TooManyRequests;
+        for (when_full, refusal, refusals, expected) in [
+            (WhenFull::Wait, too_many, 3, (Ok(()), 4)),
+            (WhenFull::Wait, too_many, usize::MAX, (Err(too_many), ATTEMPTS_MAX)),
+            (WhenFull::Refuse, too_many, 3, (Err(too_many), 1)),
+            (WhenFull::Wait, ProposeError::Stopped, 3, (Err(ProposeError::Stopped), 1)),
+        ] {
+            let asked = Cell::new(0);
+            let ask = || async { if asked.replace(asked.get() + 1) < refusals { Err(refusal) } else { Ok(()) } };
+            assert_eq!((retry(when_full, ask).await, asked.get()), expected);
+        }
+    }
+}
