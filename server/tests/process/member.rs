@@ -1,9 +1,10 @@
 //! A real detcd process on free loopback ports, and a client for it. Killed when dropped.
 
 use std::fs::File;
-use std::net::TcpListener;
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use detcd_proto::etcdserverpb::kv_client::KvClient;
@@ -30,8 +31,22 @@ pub(crate) struct Member {
     child: Child,
 }
 
+/// The ports from here on are below those that the kernel gives to clients, so nobody takes a member's while it is down.
+const FIRST_PORT: u16 = 10_000;
+const PORTS: u16 = 20_000;
+
+static NEXT_PORT: AtomicU16 = AtomicU16::new(0);
+
 pub(crate) fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
+    let process = u16::try_from(std::process::id() * 64 % u32::from(PORTS)).unwrap();
+    loop {
+        let next = NEXT_PORT.fetch_add(1, Ordering::Relaxed);
+        let port = FIRST_PORT + (process + next % PORTS) % PORTS;
+        // Not by listening: a process that another test starts meanwhile would hold the socket for a moment.
+        if TcpStream::connect(("127.0.0.1", port)).is_err() {
+            return port;
+        }
+    }
 }
 
 impl Home {
@@ -161,7 +176,7 @@ impl Home {
     /// One HTTP/1.1 request of any kind; the whole answer as text.
     pub(crate) fn request(&self, port: u16, line: &str, headers: &str, body: &[u8]) -> String {
         use std::io::{Read as _, Write as _};
-        let mut stream = std::net::TcpStream::connect(("127.0.0.1", port)).unwrap();
+        let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
         let len = body.len();
         let head = format!(
             "{line} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {len}\r\n{headers}\r\n"

@@ -13,8 +13,6 @@ mod load;
 mod removal;
 mod wiped;
 
-use std::net::TcpListener;
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use detcd_proto::etcdserverpb as pb;
@@ -26,28 +24,12 @@ use tempfile::TempDir;
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::member::{Home, Member};
+use crate::member::{Home, Member, free_port};
 
 /// How long anything may take on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(30);
 /// How long one request may take: a stopped process answers nothing.
 const REQUEST: Duration = Duration::from_secs(3);
-/// The ports from here on are below those that the kernel gives to clients, so nobody takes a member's while it is down.
-const FIRST_PORT: u16 = 10_000;
-const PORTS: u16 = 20_000;
-
-static NEXT_PORT: AtomicU16 = AtomicU16::new(0);
-
-fn own_port() -> u16 {
-    let process = u16::try_from(std::process::id() * 64 % u32::from(PORTS)).unwrap();
-    loop {
-        let next = NEXT_PORT.fetch_add(1, Ordering::Relaxed);
-        let port = FIRST_PORT + (process + next % PORTS) % PORTS;
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
-            return port;
-        }
-    }
-}
 
 /// One member and a connection to it that outlives its restarts.
 pub(crate) struct Node {
@@ -59,7 +41,7 @@ pub(crate) struct Node {
 impl Node {
     fn new(directory: &TempDir, number: usize) -> Self {
         let name = format!("m{number}");
-        let home = Home::of_cluster(&directory.path().join(&name), &name, own_port(), own_port());
+        let home = Home::of_cluster(&directory.path().join(&name), &name, free_port(), free_port());
         let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{}", home.client_port)).unwrap();
         Self { home, channel: endpoint.connect_timeout(REQUEST).timeout(PATIENCE).connect_lazy(), process: None }
     }
