@@ -158,6 +158,22 @@ pub struct Raft {
     pub pre_vote: bool,
     /// Whether the first wait for a leader after a start is shortened.
     pub initial_election_tick_advance: bool,
+    /// When a connection between members is given up.
+    pub timeouts: PeerTimeouts,
+}
+
+/// How long a connection between members may stand still.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct PeerTimeouts {
+    /// While something is to arrive.
+    pub read: Duration,
+    /// While something is to leave.
+    pub write: Duration,
+}
+
+impl PeerTimeouts {
+    /// The default. Less is raised to it, as in etcd.
+    pub const LEAST: Self = Self { read: Duration::from_secs(5), write: Duration::from_secs(5) };
 }
 
 /// What a client may ask for.

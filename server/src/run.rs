@@ -43,7 +43,7 @@ use crate::metrics::{Metrics, Sources};
 use crate::peer::discovery::others;
 use crate::peer::member_client::HttpMemberClient;
 use crate::peer::starting::Starting;
-use crate::peer::{Membership, Network};
+use crate::peer::{Membership, Network, times};
 use crate::process::allocator;
 use crate::process::descriptors;
 use crate::process::priority;
@@ -165,6 +165,7 @@ impl Counters {
 /// Runs a member until a signal or a failure ends it: one life, or several if leaders send their store.
 pub(crate) fn run(config: &Config, told: &Told, log: &Log) -> Result<Ended<c_int>, Failure> {
     descriptors::raise_limit();
+    times::configure(config.raft.timeouts);
     let mut config = config.clone();
     loop {
         match (run_once(&config, told, log)?, told.by()) {

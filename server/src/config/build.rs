@@ -18,7 +18,9 @@ use detcd_io::workers::apply::ApplyBudget;
 use detcd_io::workers::compact::CompactionPace;
 
 use super::validate::{DEFAULT_CLUSTER, retention};
-use super::{Browsers, Config, Data, Keepalive, Limits, Raft, Refused, Sockets, Store, Urls, Warnings, Watch};
+use super::{
+    Browsers, Config, Data, Keepalive, Limits, PeerTimeouts, Raft, Refused, Sockets, Store, Urls, Warnings, Watch,
+};
 use super::{features, logging, tls, tokens};
 use crate::flags::settings::Settings;
 use crate::flags::table::Support;
@@ -174,6 +176,10 @@ fn raft(settings: &Settings) -> Raft {
         election_ticks: election / heartbeat,
         pre_vote: settings.switch("pre-vote"),
         initial_election_tick_advance: settings.switch("initial-election-tick-advance"),
+        timeouts: PeerTimeouts {
+            read: duration(settings, "raft-read-timeout").max(PeerTimeouts::LEAST.read),
+            write: duration(settings, "raft-write-timeout").max(PeerTimeouts::LEAST.write),
+        },
     }
 }
 

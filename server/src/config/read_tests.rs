@@ -487,7 +487,7 @@ fn warnings_are_returned_as_lines() {
             "",
             "Detected that checkpointing is enabled without persistence. Consider enabling feature gate LeaseCheckpointPersist",
         ),
-        ("--raft-write-timeout 1s", "", "", "--raft-write-timeout has no effect"),
+        ("--downgrade-check-time 1s", "", "", "--downgrade-check-time has no effect"),
         (
             "--listen-peer-urls http://0.0.0.0:2380",
             "",

@@ -46,7 +46,7 @@ impl Connection {
     /// Connects to the member at `url`.
     pub(super) async fn open(dialer: &Dialer, url: &Url) -> io::Result<Self> {
         let socket = dialer.dial(url, times::DIAL).await?;
-        let paced = TokioIo::new(WriteTimeout::new(socket, times::WRITE));
+        let paced = TokioIo::new(WriteTimeout::new(socket, times::write()));
         let (sender, connection) = http1::Builder::new()
             .title_case_headers(true)
             .max_buf_size(BUFFER_BYTES)
@@ -97,7 +97,7 @@ pub(super) async fn rest(reply: Response<Incoming>) -> io::Result<Bytes> {
         let body = Limited::new(reply.into_body(), REPLY_BYTES_MAX).collect().await;
         body.map(http_body_util::Collected::to_bytes).map_err(io::Error::other)
     };
-    timed("finish its answer", times::READ, reading).await
+    timed("finish its answer", times::read(), reading).await
 }
 
 /// A request that says all of `bytes`.

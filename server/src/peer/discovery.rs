@@ -62,7 +62,7 @@ fn has_served(others: &RunningCluster, own: &[Url]) -> bool {
 async fn ask(dialer: &Dialer, url: &Url, dial: Duration) -> io::Result<RunningCluster> {
     let mut connection = timeout(dial, Connection::open(dialer, url)).await.map_err(|_| io::ErrorKind::TimedOut)??;
     let request = Request::get("/members").body(says(Bytes::new())).map_err(io::Error::other)?;
-    let reply = connection.ask(request, times::READ).await?;
+    let reply = connection.ask(request, times::ANSWER).await?;
     if !reply.status().is_success() {
         return Err(io::Error::other(format!("status {}", reply.status())));
     }

@@ -267,7 +267,7 @@ enum Unread {
 
 /// Reads a short body, in time.
 async fn read(body: Body, bytes_max: usize) -> Result<Bytes, Unread> {
-    match timeout(times::READ, to_bytes(body, bytes_max)).await {
+    match timeout(times::read(), to_bytes(body, bytes_max)).await {
         Ok(Ok(bytes)) => Ok(bytes),
         Ok(Err(error)) if is_too_long(&error) => Err(Unread::TooLong),
         Ok(Err(_)) | Err(_) => Err(Unread::Broken),

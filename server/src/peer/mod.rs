@@ -26,7 +26,7 @@ mod stream_reader;
 mod stream_writer;
 #[cfg(test)]
 mod tests;
-mod times;
+pub(crate) mod times;
 mod write_timeout;
 
 use std::collections::{BTreeMap, VecDeque};

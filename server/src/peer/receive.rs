@@ -174,7 +174,7 @@ impl Reader {
     /// What comes next; `None` at the end.
     async fn more(&mut self) -> io::Result<Option<Bytes>> {
         loop {
-            let frame = timeout(times::READ, self.body.frame()).await;
+            let frame = timeout(times::read(), self.body.frame()).await;
             let frame = frame.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
             match frame.transpose().map_err(io::Error::other)?.map(http_body::Frame::into_data) {
                 None => return Ok(None),

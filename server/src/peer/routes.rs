@@ -213,7 +213,7 @@ enum NotRead {
 async fn read_all(network: &Network, mut body: Body) -> Result<(Bytes, Option<OwnedSemaphorePermit>), NotRead> {
     let mut bytes = BytesMut::new();
     let mut room: Option<OwnedSemaphorePermit> = None;
-    while let Some(frame) = timeout(times::READ, body.frame()).await.map_err(|_| NotRead::Broken)? {
+    while let Some(frame) = timeout(times::read(), body.frame()).await.map_err(|_| NotRead::Broken)? {
         let Ok(data) = frame.map_err(|_| NotRead::Broken)?.into_data() else { continue };
         if limits::FRAME_BYTES_MAX - bytes.len() < data.len() {
             return Err(NotRead::Broken);

@@ -42,10 +42,10 @@ async fn one((accepted, _place): (Accepted, Place), router: Router, closed: impl
     let service = service_fn(move |request: Request<Incoming>| answer(router.clone(), request));
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(times::READ)
+        .header_read_timeout(times::read())
         .title_case_headers(true)
         .max_buf_size(BUFFER_BYTES)
-        .serve_connection(TokioIo::new(WriteTimeout::new(socket, times::WRITE)), service);
+        .serve_connection(TokioIo::new(WriteTimeout::new(socket, times::write())), service);
     tokio::pin!(connection);
     tokio::select! {
         ended = connection.as_mut() => {

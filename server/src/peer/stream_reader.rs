@@ -66,7 +66,7 @@ async fn open(remote: &Remote, kind: Kind, url: &Url) -> io::Result<(Connection,
     let request = shared.introduced(Request::get(format!("{}{:x}", kind.path(), remote.local().0)));
     let request = request.header(headers::TO, headers::id_value(remote.id().0)).body(says(Bytes::new()));
     let mut connection = Connection::open(&remote.dialer, url).await?;
-    let reply = connection.ask(request.map_err(io::Error::other)?, times::READ).await?;
+    let reply = connection.ask(request.map_err(io::Error::other)?, times::read()).await?;
     if !headers::has_streams(reply.headers()) {
         return Err(io::Error::new(io::ErrorKind::Unsupported, "it does not say that it has such streams"));
     }
@@ -88,7 +88,7 @@ async fn open(remote: &Remote, kind: Kind, url: &Url) -> io::Result<(Connection,
 async fn listen(remote: &Remote, kind: Kind, mut body: Body) -> io::Result<()> {
     let mut decoder = Decoder::new(kind, remote.id(), remote.local());
     loop {
-        let frame = match timeout(times::READ, body.frame()).await {
+        let frame = match timeout(times::read(), body.frame()).await {
             Ok(Some(frame)) => frame.map_err(io::Error::other)?,
             Ok(None) => return Ok(()),
             Err(_) => return Err(io::Error::new(io::ErrorKind::TimedOut, "it says nothing any more")),

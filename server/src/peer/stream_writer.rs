@@ -143,7 +143,7 @@ pub(super) async fn write(remote: Arc<Remote>, kind: Kind, opened: Opened, mut s
             () = link.outbox.filled() => {}
             _ = ticks.tick() => encoder.heartbeat(&mut out),
         }
-        let patience = if is_last { times::LAST_FLUSH } else { times::WRITE };
+        let patience = if is_last { times::LAST_FLUSH } else { times::write() };
         let said = say(link.outbox.take(), &mut encoder, &mut out, (&sink, &remote.talk));
         match timeout(patience, said).await {
             Ok(true) if is_last => break End::Stopped,

@@ -159,7 +159,7 @@ async fn streams_with_nothing_to_say_stay_open() {
     b.knows(&[&a]);
     a.is_heard_by(&b).await;
     let since = b.network.active_since(a.id).unwrap();
-    sleep(times::READ + Duration::from_secs(1)).await;
+    sleep(times::read() + Duration::from_secs(1)).await;
     let remote = a.network.peer(b.id).unwrap();
     for kind in Kind::ALL {
         assert!(remote.link(kind).is_open());
@@ -292,7 +292,7 @@ async fn what_finds_no_room_is_reported_at_once() {
     for _ in 0..limits::PIPELINE_MESSAGES_MAX + limits::PIPELINE_WORKERS + 1 {
         a.network.send(MemberId(2), granted(1));
     }
-    let reported = timeout(times::READ / 2, a.next()).await.expect("nothing was given up yet");
+    let reported = timeout(times::read() / 2, a.next()).await.expect("nothing was given up yet");
     assert!(matches!(reported, Incoming::Unreachable { member: MemberId(2) }));
 }
 
@@ -528,7 +528,7 @@ async fn the_hostile_lose_their_connections_and_nobody_else_does() {
     let lie = format!("POST /raft HTTP/1.1\r\n{INTRODUCTION}Content-Length: 99999999999\r\n\r\nabc");
     let began = Instant::now();
     assert_eq!(verdict(&answer_to(&a, lie.as_bytes()).await), (400, "error reading raft message".to_owned()));
-    assert!(began.elapsed() < times::READ * 2);
+    assert!(began.elapsed() < times::read() * 2);
     assert_eq!(a.network.shared.posted.available_permits(), limits::POSTED_BYTES_MAX);
     // More than a message may be.
     let long = request("POST /raft", INTRODUCTION, &vec![0; limits::FRAME_BYTES_MAX + 1]);
@@ -538,7 +538,7 @@ async fn the_hostile_lose_their_connections_and_nobody_else_does() {
     let mut slow = TcpStream::connect(&a.address).await.unwrap();
     slow.write_all(b"GET /raft/str").await.unwrap();
     let mut rest = Vec::new();
-    timeout(times::READ * 2, slow.read_to_end(&mut rest)).await.expect("cut off").unwrap();
+    timeout(times::read() * 2, slow.read_to_end(&mut rest)).await.expect("cut off").unwrap();
     a.network.send(b.id, granted(3));
     assert_eq!(b.next_message().await, (a.id, granted(3)));
 }

@@ -1,17 +1,16 @@
 //! How long members wait for each other, as etcd's do.
 
+use std::sync::OnceLock;
 use std::time::Duration;
+
+use detcd_server::config::PeerTimeouts;
 
 /// For a connection to be made.
 pub(super) const DIAL: Duration = Duration::from_secs(2);
 /// Between two tries to open a stream, at least.
 pub(super) const REDIAL: Duration = Duration::from_millis(100);
-/// For anything to arrive on a stream, or for more of a body (etcd's `raft-read-timeout`).
-pub(super) const READ: Duration = Duration::from_secs(5);
-/// For a write to go on (etcd's `raft-write-timeout`).
-pub(super) const WRITE: Duration = Duration::from_secs(5);
-/// Between two signs of life on a stream.
-pub(super) const HEARTBEAT: Duration = Duration::from_millis(READ.as_millis() as u64 / 3);
+/// Between two signs of life on a stream: enough for the least patient reader.
+pub(super) const HEARTBEAT: Duration = Duration::from_millis(PeerTimeouts::LEAST.read.as_millis() as u64 / 3);
 /// For the answer to a message that was posted.
 pub(super) const POST: Duration = Duration::from_secs(10);
 /// For the answer to a snapshot whose last byte was sent: its receiver writes and syncs all of it before it answers.
@@ -25,4 +24,20 @@ pub(super) const LEASE: Duration = Duration::from_secs(1);
 /// For what was gathered for a member that is removed.
 pub(super) const LAST_FLUSH: Duration = Duration::from_secs(1);
 
-const _: () = assert!(HEARTBEAT.as_millis() * 2 < READ.as_millis());
+/// They hold for every connection of the process, in all lives of its member.
+static CONFIGURED: OnceLock<PeerTimeouts> = OnceLock::new();
+
+/// Takes what the flags say, before the first connection.
+pub(crate) fn configure(timeouts: PeerTimeouts) {
+    CONFIGURED.set(timeouts).expect("a process is configured once");
+}
+
+/// For anything to arrive on a stream, or for more of a body.
+pub(super) fn read() -> Duration {
+    CONFIGURED.get().unwrap_or(&PeerTimeouts::LEAST).read
+}
+
+/// For a write to go on.
+pub(super) fn write() -> Duration {
+    CONFIGURED.get().unwrap_or(&PeerTimeouts::LEAST).write
+}

@@ -229,3 +229,16 @@ async fn silent_name_servers_hold_nothing_up() {
     let renamed = format!("--initial-cluster=a=http://nobody.example:{}", home.peer_port);
     let (_member, _client) = home.with(&[&renamed]).start().await;
 }
+
+#[tokio::test]
+async fn a_slow_member_is_waited_for_as_long_as_the_flag_says() {
+    let directory = tempfile::tempdir().unwrap();
+    let home = Home::new(directory.path()).with(&["--raft-read-timeout=2m"]);
+    let _member = home.start().await;
+    let mut slow = TcpStream::connect(("127.0.0.1", home.peer_port)).unwrap();
+    slow.write_all(b"GET /version HTTP/1.1\r\n").unwrap();
+    tokio::time::sleep(Duration::from_secs(6)).await;
+    slow.write_all(b"Host: h\r\nConnection: close\r\n\r\n").unwrap();
+    let answer = std::io::read_to_string(slow).unwrap();
+    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+}
