@@ -50,11 +50,11 @@ struct WithMember<B> {
 pub(crate) fn client_router<B: Backend>(
     member: ServerContext<B>,
     metrics: Metrics,
-    (access, json): (Arc<Access>, Router),
+    (access, optional): (Arc<Access>, Router),
     grpc: Option<Arc<GrpcServices>>,
 ) -> Router {
     http_paths(Client { member, metrics })
-        .merge(json)
+        .merge(optional)
         .fallback(async move |request: Request<Body>| {
             let is_meant_for_grpc = |grpc: &Arc<GrpcServices>| grpc.has(request.uri().path());
             if request.version() == Version::HTTP_2 && grpc.as_ref().is_some_and(is_meant_for_grpc) {
@@ -71,6 +71,18 @@ pub(crate) fn client_router<B: Backend>(
                 }
             }
         }))
+}
+
+/// The paths of Go's profiler, for `--enable-pprof`: a refusal in the form that `go tool pprof` prints.
+pub(crate) fn profiler_router() -> Router {
+    let refuse = any(async || {
+        let why = "detcd has no Go runtime to profile. For CPU: perf record -g -p PID. For memory: process_resident_memory_bytes in /metrics\n";
+        let mut response = text(StatusCode::NOT_IMPLEMENTED, why.to_owned());
+        response.headers_mut().insert("x-go-pprof", HeaderValue::from_static("1"));
+        response
+    });
+    let paths = ["/debug/pprof", "/debug/pprof/", "/debug/pprof/{*profile}"];
+    paths.into_iter().fold(Router::new(), |router, path| router.route(path, refuse.clone()))
 }
 
 /// What a port has besides gRPC whose HTTP paths are on ports of their own.

@@ -30,6 +30,8 @@ pub struct Features {
     pub steps_aside_to_defragment: bool,
     /// Whether leases may still be revoked where other requests are too many.
     pub revokes_first: bool,
+    /// Whether etcd would serve `/debug/pprof/`.
+    pub has_profiler_paths: bool,
 }
 
 /// Gates that cannot be off, and why.
@@ -58,6 +60,8 @@ pub(super) fn build(settings: &Settings) -> Result<Features, Refused> {
         compares_compactions: time("compact-hash-check-time")?.filter(|_| gates["CompactHashCheck"]),
         steps_aside_to_defragment: gates["StopGRPCServiceOnDefrag"],
         revokes_first: gates["PriorityRequest"],
+        has_profiler_paths: settings.switch("enable-pprof")
+            || Severity::parse(settings.text("log-level")) == Some(Severity::Debug),
         gates,
     })
 }

@@ -266,7 +266,7 @@ pub const FLAGS: &[Flag] = &[
     built("log-rotation-config-json", Text, "{\"maxsize\": 100, \"maxage\": 0, \"maxbackups\": 0, \"localtime\": false, \"compress\": false}", Logging, "when a new log file is started: megabytes, days, how many are kept"),
     built("auto-compaction-retention", Text, "0", Tuning, "how much history is kept; 0 keeps all of it"),
     built("auto-compaction-mode", Text, "periodic", Tuning, "periodic or revision"),
-    no_effect("enable-pprof", Bool, "false", Tuning, "there is no Go runtime to profile; perf can look at the process"),
+    no_effect("enable-pprof", Bool, "false", Tuning, "there is no Go runtime to profile, and /debug/pprof/ says so; perf can look at the process"),
     built("metrics", Text, "basic", Tuning, "basic or extensive"),
     later("enable-distributed-tracing", Bool, "false", Tuning, "send traces"),
     no_effect("distributed-tracing-address", Text, "localhost:4317", Tuning, NO_TRACES),

@@ -197,12 +197,13 @@ pub(crate) fn serve_clients<B: Backend>(
         gateway::router(Arc::clone(&grpc), Box::new(move || member.store().is_auth_enabled()))
     };
     let json = if config.limits.json_gateway { json() } else { Router::new() };
+    let optional = if config.features.has_profiler_paths { json.merge(http::profiler_router()) } else { json };
     for (speaks, listener) in listeners {
         let grpc = (speaks != Speaks::Http).then(|| Arc::clone(&grpc));
         let http = match speaks {
             Speaks::Grpc => http::no_router(),
             Speaks::Both | Speaks::Http => {
-                let paths = (Arc::clone(&access), json.clone());
+                let paths = (Arc::clone(&access), optional.clone());
                 http::client_router(member.clone(), metrics.clone(), paths, grpc.clone())
             }
         };

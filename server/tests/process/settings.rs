@@ -71,6 +71,10 @@ async fn a_file_from_windows_and_templates_does_what_it_does_in_etcd() {
     client.put(pb::PutRequest { key: "slow".into(), ..Default::default() }).await.unwrap();
     let metrics = home.get(home.client_port, "/metrics");
     assert!(metrics.contains("\netcd_server_quota_backend_bytes 8589934592\n"), "{metrics}");
+    for path in ["/debug/pprof/", "/debug/pprof/heap", "/debug/pprof/profile?seconds=1"] {
+        let answer = home.get(home.client_port, path);
+        assert!(answer.starts_with("HTTP/1.1 501") && answer.contains("perf record"), "{answer}");
+    }
 
     let expected = [
         "--enable-pprof has no effect",
