@@ -206,7 +206,7 @@ impl Metrics {
         kept::add_requests(&mut out, member);
         kept::add_promotions(&mut out, member.counters());
         auth::add(&mut out, &member.counters().refusals);
-        corruption::add(&mut out, &member.counters().corruption);
+        corruption::add(&mut out, &member.counters().corruption, member.store().is_auth_enabled());
         kept::add_driver(&mut out, member.driver().gauges().counted());
         peers::add(&mut out, member.identity().member, &self.inner.sources.peers);
         self.inner.alarms.add(&mut out, &member.store().alarms());

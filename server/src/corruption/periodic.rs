@@ -151,15 +151,26 @@ impl<B: Backend> Comparer<B> {
         for member in accused {
             self.raise(*member).await;
         }
-        match tokio::time::timeout(SEARCH, self.find_place(difference)).await {
-            Ok(Some(Place::Revision(revision, [first, last]))) => {
-                let (first_key, last_key) = (excerpt(&first), excerpt(&last));
-                tracing::error!(members, revision, first_key, last_key, "the difference begins with this change");
+        for member in accused {
+            let members = if *is_clear { self.name(*member) } else { members.clone() };
+            let Ok(Some(place)) = tokio::time::timeout(SEARCH, self.find_place(difference, *member)).await else {
+                tracing::warn!(members, "where the difference begins was not found");
+                continue;
+            };
+            self.member.counters().corruption.set_place(*member, place.clone());
+            match place {
+                Place::Revision(revision, [first, last]) => {
+                    let (first_key, last_key) = (excerpt(&first), excerpt(&last));
+                    tracing::error!(members, revision, first_key, last_key, "the difference begins with this change");
+                }
+                Place::UpTo(revision) => {
+                    tracing::error!(
+                        members,
+                        revision,
+                        "the difference begins here or before, where history is compacted"
+                    );
+                }
             }
-            Ok(Some(Place::UpTo(revision))) => {
-                tracing::error!(members, revision, "the difference begins here or before, where history is compacted");
-            }
-            Ok(None) | Err(_) => tracing::warn!(members, "where the difference begins was not found"),
         }
     }
 
@@ -182,11 +193,15 @@ impl<B: Backend> Comparer<B> {
         }
     }
 
-    async fn find_place(&self, difference: &Difference) -> Option<Place> {
+    /// Where the data of `accused` begin to differ. This member can only compare itself with another one.
+    async fn find_place(&self, difference: &Difference, accused: MemberId) -> Option<Place> {
         let (own, membership) = (self.member.identity().member, self.member.store().membership());
         let is_wrong = |id: &MemberId| difference.members.contains(id);
-        // If this member is right, it differs from those that are not.
-        let differs = |id: &MemberId| *id != own && (is_wrong(&own) || is_wrong(id));
+        let differs = |id: &MemberId| match difference.is_clear {
+            false => *id != own,
+            true if accused == own => !is_wrong(id),
+            true => *id == accused && !is_wrong(&own),
+        };
         for other in membership.iter().map(|member| member.id).filter(differs) {
             if let Some(place) = place::find(&self.member, other).await {
                 return Some(place);

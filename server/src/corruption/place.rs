@@ -15,7 +15,7 @@ const ROWS: usize = 1_000;
 
 /// Where the difference begins.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub(super) enum Place {
+pub enum Place {
     /// At this revision, which changed keys from this one to that one.
     Revision(i64, [Bytes; 2]),
     /// Here or before: a compaction has taken what would tell.

@@ -76,7 +76,8 @@ async fn a_leader_names_the_member_that_holds_other_data_and_the_cluster_can_be_
     );
     let home = &cluster.nodes[by].home;
     let metric = format!("\netcd_server_corrupt_revision{{server_id=\"{id:x}\"}} ");
-    assert!(home.get(home.client_port, "/metrics").contains(&metric));
+    let named = format!("{{first_key=\"changed\",last_key=\"changed\",server_id=\"{id:x}\"}} {revision}\n");
+    assert!(home.get(home.client_port, "/metrics").contains(&format!("\netcd_server_corrupt_revision{named}")));
     let put = pb::PutRequest { key: "e".into(), ..Default::default() };
     assert_eq!(cluster.nodes[by].kv().put(put).await.unwrap_err().message(), "etcdserver: corrupt cluster");
 
@@ -98,7 +99,7 @@ async fn a_leader_names_the_member_that_holds_other_data_and_the_cluster_can_be_
     wait_for("it is still accused", &cluster, async || {
         let home = &cluster.nodes[cluster.leader().await].home;
         let metrics = home.get(home.client_port, "/metrics");
-        !metrics.contains(&metric) || metrics.contains(&calm)
+        !metrics.contains("\netcd_server_corrupt_revision{") || metrics.contains(&calm)
     })
     .await;
     assert!(alarms(&cluster, by).await.is_empty(), "{}", cluster.logs());
