@@ -22,6 +22,7 @@ use detcd_server::cluster::forward::{MemberClient, NoMembers};
 use detcd_server::compose::{Surroundings, assemble};
 use detcd_server::config::Config;
 use detcd_server::context::ServerContext;
+use detcd_server::corruption::at_start::Inconsistent;
 use detcd_server::grpc::auth::AuthService;
 use detcd_server::grpc::cluster::ClusterService;
 use detcd_server::grpc::kv::KvService;
@@ -59,6 +60,8 @@ pub(crate) enum News {
     Refused(BootError),
     /// It did not start on a log that has rotted.
     Rotten(BootError),
+    /// It did not start because others hold other data.
+    Inconsistent(Inconsistent),
     /// It ended with a fault.
     Faulted(Fault),
     /// It ended as it was asked to.
@@ -223,7 +226,7 @@ pub(crate) async fn live(life: Life, start: Start, config: Config, running: Runn
         Ok(Ended::Removed) => News::Removed,
         Ok(Ended::Installing) => News::Installing,
         Err(Failure::Fault(fault)) => News::Faulted(fault),
-        Err(Failure::Inconsistent(why)) => panic!("a member would not start: {why}"),
+        Err(Failure::Inconsistent(why)) => News::Inconsistent(why),
         Err(Failure::Process(error)) => panic!("a process without threads and sockets failed: {error}"),
     }
 }

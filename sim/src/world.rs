@@ -415,6 +415,7 @@ impl World {
                 BootError::Fault(fault @ Fault::Disk { .. })
                 | BootError::Wal(WalError::Fault(fault @ Fault::Disk { .. })),
             ) => self.judge_fault(&fault),
+            News::Inconsistent(why) => Some(Violation::new(Promise::Corruption, why.to_string())),
             News::Rotten(error) => judge_refusal(&error),
             News::Refused(error) => {
                 Some(Violation::new(Promise::Recovery, format!("the member does not start: {error}")))

@@ -1,6 +1,7 @@
 //! A few runs of clusters, and the proof that a seed is a run there, too.
 #![cfg(madsim)]
 
+use detcd_sim::cluster::rotten_rows::{self, Check};
 use detcd_sim::options::{Kind, Options};
 use detcd_sim::record::Lines;
 use detcd_sim::run::run;
@@ -27,5 +28,19 @@ fn clusters_keep_every_promise() {
         let verdict = run(&Options::draw(Kind::Cluster, seed), None, Lines::Forget);
         assert_eq!(verdict.violation, None, "cluster run {seed}");
         assert!(verdict.operations > 2_000, "cluster run {seed} did only {} operations", verdict.operations);
+    }
+}
+
+/// `SEEDS=500` makes a campaign of it.
+#[test]
+fn a_member_with_a_rotten_row_is_named_and_nobody_else() {
+    let seeds = std::env::var("SEEDS").map_or(12, |seeds| seeds.parse().expect("SEEDS is a number"));
+    for check in [Check::Initial, Check::Periodic, Check::Compactions] {
+        let play = |seed| {
+            rotten_rows::play(seed, check, Lines::Forget)
+                .unwrap_or_else(|why| panic!("{check:?}, seed {seed}: {why:?}"))
+        };
+        let was_leader: Vec<bool> = (1..=seeds).map(play).collect();
+        assert!(was_leader.contains(&true) && was_leader.contains(&false), "{check:?}: {was_leader:?}");
     }
 }

@@ -60,6 +60,8 @@ pub enum Promise {
     Lock,
     /// Nobody reads or writes without the right to, and whoever has it is served.
     Rights,
+    /// Where members are compared, one with other data is named, and nobody else.
+    Corruption,
     /// No assertion fails.
     Assertion,
     /// One seed is one run.
