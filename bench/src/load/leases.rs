@@ -1,7 +1,7 @@
 //! Runs over leases: many granted, and some kept alive as fast as the server answers.
 
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicI64, AtomicU8, Ordering};
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -11,13 +11,14 @@ use detcd_proto::etcdserverpb::{
 };
 use prost::Message;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::client::{Answer, Caller};
 use super::report::Latency;
 use super::requests::WrongReply;
 use super::run::{Edge, LoadError, STALL};
 use super::stream::Next;
+use super::window::{Measured, Window, all};
 
 const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
@@ -25,17 +26,8 @@ const LEASES: &str = "/etcdserverpb.Lease/LeaseLeases";
 /// The time to live of leases that are kept alive.
 const KEPT_SECONDS: i64 = 600;
 
-/// What came of a run.
-#[derive(Clone, Debug)]
-pub struct Leased {
-    /// How long was measured.
-    pub elapsed: Duration,
-    /// How long each answer took.
-    pub latency: Latency,
-}
-
 /// Grants leases with the ids from 1 to `leases`, each client one after the other on a connection of its own.
-pub async fn grant(server: SocketAddr, clients: usize, leases: i64, seconds: i64) -> Result<Leased, LoadError> {
+pub async fn grant(server: SocketAddr, clients: usize, leases: i64, seconds: i64) -> Result<Measured, LoadError> {
     let callers = connect(server, clients).await?;
     let (last, latency) = (Arc::new(AtomicI64::new(0)), Arc::new(Mutex::new(Latency::default())));
     let began = Instant::now();
@@ -56,7 +48,7 @@ pub async fn grant(server: SocketAddr, clients: usize, leases: i64, seconds: i64
     }
     all(tasks).await?;
     let latency = latency.lock().expect("recording does not panic").clone();
-    Ok(Leased { elapsed: began.elapsed(), latency })
+    Ok(Measured { elapsed: began.elapsed(), latency })
 }
 
 /// How many leases there are.
@@ -68,54 +60,30 @@ pub async fn count(server: SocketAddr) -> Result<usize, LoadError> {
     }
 }
 
-const WARM_UP: u8 = 0;
-const MEASURED: u8 = 1;
-const CLOSED: u8 = 2;
-
 /// Keeps one lease of each client alive, each on a stream and a connection of its own.
 pub async fn keep_alive(
     server: SocketAddr,
     clients: usize,
-    (warm_up, measured): (Duration, Duration),
-    mut on_edge: impl FnMut(Edge),
-) -> Result<Leased, LoadError> {
-    let (phase, latency) = (Arc::new(AtomicU8::new(WARM_UP)), Arc::new(Mutex::new(Latency::default())));
-    let mut tasks = JoinSet::new();
-    for (caller, id) in connect(server, clients).await?.into_iter().zip(1..) {
-        let (phase, latency) = (Arc::clone(&phase), Arc::clone(&latency));
-        tasks.spawn(keep_one(caller, id, phase, latency));
-    }
-    sleep(warm_up).await;
-    on_edge(Edge::Opened);
-    phase.store(MEASURED, Ordering::Release);
-    let opened = Instant::now();
-    sleep(measured).await;
-    phase.store(CLOSED, Ordering::Release);
-    let elapsed = opened.elapsed();
-    on_edge(Edge::Closed);
-    all(tasks).await?;
-    let latency = latency.lock().expect("recording does not panic").clone();
-    if latency.requests() == 0 { Err(LoadError::NothingDone) } else { Ok(Leased { elapsed, latency }) }
+    times: (Duration, Duration),
+    on_edge: impl FnMut(Edge),
+) -> Result<Measured, LoadError> {
+    let window = Window::default();
+    let callers = connect(server, clients).await?.into_iter().zip(1..);
+    let tasks = callers.map(|(caller, id)| keep_one(caller, id, window.clone())).collect();
+    window.measure(tasks, times, on_edge).await
 }
 
-async fn keep_one(
-    mut caller: Caller,
-    id: i64,
-    phase: Arc<AtomicU8>,
-    latency: Arc<Mutex<Latency>>,
-) -> Result<(), LoadError> {
+async fn keep_one(mut caller: Caller, id: i64, window: Window) -> Result<(), LoadError> {
     grant_one(&mut caller, id, KEPT_SECONDS).await?;
     let mut call = caller.open(KEEP_ALIVE).await?;
-    while phase.load(Ordering::Acquire) != CLOSED {
+    while !window.is_closed() {
         let asked = Instant::now();
         call.send(&LeaseKeepAliveRequest { id })?;
         let message = match call.next().await? {
             Next::Message(message) => message,
             Next::Ended(end) => return Err(LoadError::Ended(format!("keeping lease {id} alive: {end:?}"))),
         };
-        if phase.load(Ordering::Acquire) == MEASURED {
-            latency.lock().expect("recording does not panic").record(asked.elapsed());
-        }
+        window.answered(asked);
         let kept = LeaseKeepAliveResponse::decode(message).map_err(WrongReply::from)?;
         if (kept.id, kept.ttl) != (id, KEPT_SECONDS) {
             return Err(LoadError::Ended(format!("lease {id} was kept as {kept:?}")));
@@ -143,11 +111,4 @@ async fn connect(server: SocketAddr, clients: usize) -> Result<Vec<Caller>, Load
         callers.push(Caller::connect(server).await?);
     }
     Ok(callers)
-}
-
-async fn all(mut tasks: JoinSet<Result<(), LoadError>>) -> Result<(), LoadError> {
-    while let Some(ended) = tasks.join_next().await {
-        ended??;
-    }
-    Ok(())
 }

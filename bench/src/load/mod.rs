@@ -2,7 +2,7 @@
 //! long ([`mod@run`]), and what came of it ([`report`]).
 //!
 //! What goes on beside a run works on threads of its own ([`background`]), so that it does not hold the clients up: watchers that count
-//! events ([`watchers`]) and disturbances ([`disturb`]). Leases have a run of their own ([`leases`]). [`users`] switches authentication on.
+//! events ([`watchers`]) and disturbances ([`disturb`]). [`leases`] and the JSON [`gateway`] have runs of their own, in a [`window`]. [`users`] switches authentication on.
 //!
 //! It shares the machine with the server it measures, so it does as little as possible per request: the bytes of a
 //! request are prepared once and only the key in them changes, and no gRPC library stands between it and HTTP/2. Run
@@ -13,6 +13,7 @@ pub mod background;
 pub mod client;
 pub mod disturb;
 pub mod framing;
+pub mod gateway;
 pub mod leases;
 pub mod report;
 pub mod requests;
@@ -21,6 +22,7 @@ pub mod stamp;
 pub mod stream;
 pub mod users;
 pub mod watchers;
+pub mod window;
 
 pub use access::Access;
 pub use report::{Latency, Report};

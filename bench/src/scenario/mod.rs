@@ -36,6 +36,8 @@ pub enum Scenario {
     PutByTls,
     /// Linearizable reads by TLS.
     RangeByTls,
+    /// Puts through the JSON gateway.
+    PutInJson,
     /// A large store: memory, disk, restart.
     Million,
     /// Requests at a rate, while something disturbs.
@@ -156,6 +158,8 @@ const PUT_BY_TLS: &[Metric] =
     &[metric("puts/s", 0), metric("p50 ms", 2), metric("p99 ms", 2), at_most_of_etcd(0.45, "CPU µs/put", 1), GENERATOR];
 const RANGE_BY_TLS: &[Metric] =
     &[metric("ranges/s", 0), metric("p50 ms", 2), metric("p99 ms", 2), metric("CPU µs/range", 1), GENERATOR];
+const PUT_IN_JSON: &[Metric] =
+    &[metric("puts/s", 0), metric("p50 ms", 2), metric("p99 ms", 2), at_most_of_etcd(0.4, "CPU µs/put", 1), GENERATOR];
 const MILLION: &[Metric] = &[
     at_most_of_etcd(1.0 / 3.0, "anonymous memory MB, after the puts", 0),
     at_most_of_etcd(1.0 / 3.0, "anonymous memory MB, restarted", 0),
@@ -207,7 +211,7 @@ const CLUSTER_CATCH_UP: &[Metric] = &[
 
 impl Scenario {
     /// All of them, in the order of the page.
-    pub const ALL: [Self; 23] = [
+    pub const ALL: [Self; 24] = [
         Self::FanoutPrefix,
         Self::FanoutKeys,
         Self::WatchLatency,
@@ -216,6 +220,7 @@ impl Scenario {
         Self::Users,
         Self::PutByTls,
         Self::RangeByTls,
+        Self::PutInJson,
         Self::Million,
         Self::Disturbed(Background::Compaction),
         Self::Disturbed(Background::HotCompaction),
@@ -244,6 +249,7 @@ impl Scenario {
             Self::Users => "users",
             Self::PutByTls => "put by TLS",
             Self::RangeByTls => "range by TLS",
+            Self::PutInJson => "put in JSON",
             Self::Million => "store",
             Self::Disturbed(Background::Compaction) => "disturbed by compaction",
             Self::Disturbed(Background::HotCompaction) => "disturbed by hot compaction",
@@ -272,6 +278,7 @@ impl Scenario {
             Self::Users => USERS,
             Self::PutByTls => PUT_BY_TLS,
             Self::RangeByTls => RANGE_BY_TLS,
+            Self::PutInJson => PUT_IN_JSON,
             Self::Million => MILLION,
             Self::Disturbed(_) => DISTURBED,
             Self::Cluster(ClusterScenario::PutOne) => CLUSTER_PUT_ONE,

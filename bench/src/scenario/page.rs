@@ -73,6 +73,9 @@ fn about(scene: Scenario, options: &Options) -> String {
             "{clients} clients put, then read, as fast as they are answered: first as nobody, then authentication is switched on and they \
              are a user with the right to these keys, then as nobody again."
         ),
+        Scenario::PutInJson => {
+            format!("{clients} clients put in JSON over HTTP/1.1, on a connection each, as fast as they are answered.")
+        }
         Scenario::PutByTls => {
             format!(
                 "{clients} clients put by TLS 1.3 with AES-128-GCM, on a connection each, as fast as they are answered."

@@ -1,5 +1,6 @@
-//! Scenes on an empty store: watchers and leases.
+//! Scenes on an empty store: watchers, leases and the gateway.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
@@ -9,7 +10,8 @@ use super::dataset::Contents;
 use super::process::Meter;
 use super::stage::{ScenarioError, ScenarioRunner};
 use crate::load::watchers::{Aim, Fleet, FleetPlan};
-use crate::load::{Edge, Latency, LoadError, Pace, Plan, Workload, leases, run};
+use crate::load::window::Measured;
+use crate::load::{Edge, Latency, LoadError, Pace, Plan, Workload, gateway, leases, run};
 use crate::table::rows::Size;
 use crate::table::server::Kind;
 
@@ -32,7 +34,7 @@ struct Fanout {
 impl ScenarioRunner<'_> {
     /// Plays a scene on a server and tells its figures, in the order of its metrics.
     pub async fn play(&mut self, scene: Scenario, kind: Kind) -> Result<Vec<f64>, ScenarioError> {
-        let scale = self.scale;
+        let (scale, times) = (self.scale, (self.options.warm_up, self.options.measured));
         match scene {
             Scenario::FanoutPrefix => {
                 let watchers = scale.prefix_watchers;
@@ -51,7 +53,16 @@ impl ScenarioRunner<'_> {
                 let [events, p50, p99, _, generator] = figures[..] else { unreachable!("a fan-out has five figures") };
                 Ok(vec![events / watchers as f64, p50, p99, generator])
             }
-            Scenario::KeepAlive => self.keep_alive(kind).await,
+            Scenario::KeepAlive => {
+                self.windowed(kind, async |server, on_edge| {
+                    leases::keep_alive(server, scale.clients, times, on_edge).await
+                })
+                .await
+            }
+            Scenario::PutInJson => {
+                let load = (scale.clients, self.shape(Workload::Put, self.options.keys, VALUE_BYTES));
+                self.windowed(kind, async |server, on_edge| gateway::put(server, load, times, on_edge).await).await
+            }
             Scenario::Grant => self.grant(kind).await,
             Scenario::Users => self.users(kind).await,
             Scenario::PutByTls => self.by_tls(kind, Workload::Put).await,
@@ -99,20 +110,24 @@ impl ScenarioRunner<'_> {
         Ok(vec![per_second, p50, p99, micros(cost.server, events), cost.generator])
     }
 
-    async fn keep_alive(&self, kind: Kind) -> Result<Vec<f64>, ScenarioError> {
+    /// Rate, latency and cost of a load that measures its own window.
+    async fn windowed(
+        &self,
+        kind: Kind,
+        load: impl AsyncFnOnce(SocketAddr, &mut dyn FnMut(Edge)) -> Result<Measured, LoadError>,
+    ) -> Result<Vec<f64>, ScenarioError> {
         let server = self.server(kind).await?;
         let mut meter = Meter::start([server.cpu_clock()?])?;
         let mut cost = None;
-        let times = (self.options.warm_up, self.options.measured);
-        let kept = leases::keep_alive(server.address(), self.scale.clients, times, |edge| match edge {
+        let mut on_edge = |edge| match edge {
             Edge::Opened => meter.restart(),
             Edge::Closed => cost = Some(meter.read()),
-        });
-        let kept = kept.await?;
+        };
+        let measured = load(server.address(), &mut on_edge).await?;
         let cost = cost.expect("a window that is over was closed")?;
-        let requests = kept.latency.requests();
-        let per_second = requests as f64 / kept.elapsed.as_secs_f64();
-        let (p50, p99) = (millis(&kept.latency, 0.5), millis(&kept.latency, 0.99));
+        let requests = measured.latency.requests();
+        let per_second = requests as f64 / measured.elapsed.as_secs_f64();
+        let (p50, p99) = (millis(&measured.latency, 0.5), millis(&measured.latency, 0.99));
         Ok(vec![per_second, p50, p99, micros(cost.server, requests), cost.generator])
     }
 

@@ -1,0 +1,67 @@
+//! Puts in JSON over HTTP/1.1, as scripts and clients without gRPC send them.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use http::header::HOST;
+use http::{Request, StatusCode};
+use http_body_util::{BodyExt as _, Limited};
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
+use tokio::time::Instant;
+
+use super::access::Access;
+use super::client::CallError;
+use super::requests::{Shape, key};
+use super::run::{Edge, LoadError};
+use super::window::{Measured, Window};
+
+/// The answer to a put is a header.
+const ANSWER_BYTES_MAX: usize = 4096;
+
+/// Each client puts its share of the keys in turn, on a connection of its own, as fast as it is answered.
+pub async fn put(
+    server: SocketAddr,
+    (clients, shape): (usize, Shape),
+    times: (Duration, Duration),
+    on_edge: impl FnMut(Edge),
+) -> Result<Measured, LoadError> {
+    let window = Window::default();
+    let client = |first: u64| {
+        let keys = (first..).step_by(clients).map(move |number| number % shape.keys);
+        let putting = put_keys(server, keys, shape.value_bytes, window.clone());
+        async { Ok(putting.await?) }
+    };
+    let tasks = (0..clients as u64).map(client).collect();
+    window.measure(tasks, times, on_edge).await
+}
+
+async fn put_keys(
+    server: SocketAddr,
+    mut keys: impl Iterator<Item = u64>,
+    value_bytes: usize,
+    window: Window,
+) -> Result<(), CallError> {
+    let socket = TokioIo::new(Access::default().connect(server).await?);
+    let (mut sender, connection) = http1::handshake(socket).await.map_err(io::Error::other)?;
+    tokio::spawn(connection);
+    let value = BASE64_STANDARD.encode(vec![b'v'; value_bytes]);
+    while let Some(number) = keys.next().filter(|_| !window.is_closed()) {
+        let body = format!(r#"{{"key":"{}","value":"{value}"}}"#, BASE64_STANDARD.encode(key(number)));
+        let request = Request::post("/v3/kv/put").header(HOST, "localhost").body(body).expect("constant parts");
+        let asked = Instant::now();
+        sender.ready().await.map_err(io::Error::other)?;
+        let response = sender.send_request(request).await.map_err(io::Error::other)?;
+        if response.status() != StatusCode::OK {
+            return Err(CallError::HttpStatus(response.status()));
+        }
+        Limited::new(response.into_body(), ANSWER_BYTES_MAX)
+            .collect()
+            .await
+            .map_err(|error| io::Error::other(error.to_string()))?;
+        window.answered(asked);
+    }
+    Ok(())
+}

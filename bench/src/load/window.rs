@@ -1,0 +1,72 @@
+//! Clients with loops of their own, measured for a while after a warm-up.
+
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::report::Latency;
+use super::run::{Edge, LoadError, STALL};
+
+const MEASURED: u8 = 1;
+const CLOSED: u8 = 2;
+
+/// What came of a run.
+#[derive(Clone, Debug)]
+pub struct Measured {
+    /// How long was measured.
+    pub elapsed: Duration,
+    /// How long each answer took.
+    pub latency: Latency,
+}
+
+/// What the clients of a run share. It begins with the warm-up.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Window {
+    phase: Arc<AtomicU8>,
+    latency: Arc<Mutex<Latency>>,
+}
+
+impl Window {
+    /// Whether clients are to stop.
+    pub(super) fn is_closed(&self) -> bool {
+        self.phase.load(Ordering::Acquire) == CLOSED
+    }
+
+    /// What was asked then is answered now.
+    pub(super) fn answered(&self, asked: Instant) {
+        if self.phase.load(Ordering::Acquire) == MEASURED {
+            self.latency.lock().expect("recording does not panic").record(asked.elapsed());
+        }
+    }
+
+    /// Opens and closes the window, and waits for its clients.
+    pub(super) async fn measure(
+        self,
+        clients: JoinSet<Result<(), LoadError>>,
+        (warm_up, measured): (Duration, Duration),
+        mut on_edge: impl FnMut(Edge),
+    ) -> Result<Measured, LoadError> {
+        sleep(warm_up).await;
+        on_edge(Edge::Opened);
+        self.phase.store(MEASURED, Ordering::Release);
+        let opened = Instant::now();
+        sleep(measured).await;
+        self.phase.store(CLOSED, Ordering::Release);
+        let elapsed = opened.elapsed();
+        on_edge(Edge::Closed);
+        timeout(STALL, all(clients)).await.map_err(|_| LoadError::Stalled)??;
+        let latency = self.latency.lock().expect("recording does not panic").clone();
+        if latency.requests() == 0 { Err(LoadError::NothingDone) } else { Ok(Measured { elapsed, latency }) }
+    }
+}
+
+/// Waits for all clients, or the first that fails.
+pub(super) async fn all(mut clients: JoinSet<Result<(), LoadError>>) -> Result<(), LoadError> {
+    while let Some(ended) = clients.join_next().await {
+        ended??;
+    }
+    Ok(())
+}
