@@ -3,16 +3,12 @@
 //! Exit codes: 0 after `--help`, `--version`, or a signal to process 1; 1 when a start is refused or the machine fails; 2 for a command line that
 //! cannot be read. A member that is told to end by a signal ends by that signal, as etcd does.
 
-mod access;
 mod gateway;
 mod http;
 mod metrics;
-mod paths;
 mod peer;
 mod process;
-mod run;
 mod transport;
-mod vars;
 
 use std::ffi::OsString;
 use std::io::Write as _;
@@ -26,8 +22,8 @@ use detcd_server::life::Ended;
 use detcd_server::log::{Format, Line, LineQueue, Log, Severity};
 use tracing_subscriber::layer::SubscriberExt as _;
 
+use crate::process::run::run;
 use crate::process::signals::Told;
-use crate::run::run;
 
 fn main() -> ExitCode {
     let told = match Told::listen(end_by) {

@@ -25,8 +25,8 @@ use tonic::{Code, Status};
 
 use self::answers::Answers;
 use self::requests::Requests;
+use crate::http::{self, paths};
 use crate::transport::grpc::GrpcServices;
-use crate::{http, paths};
 
 struct Gateway {
     services: Arc<GrpcServices>,

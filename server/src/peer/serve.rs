@@ -17,7 +17,7 @@ use super::client::BUFFER_BYTES;
 use super::routes::Cut;
 use super::times;
 use super::write_timeout::WriteTimeout;
-use crate::paths::{self, Port};
+use crate::http::paths::{self, Port};
 use crate::transport::connection_limit::{Listener, Place};
 use crate::transport::sockets::Accepted;
 

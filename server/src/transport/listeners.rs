@@ -32,13 +32,13 @@ use detcd_server::grpc::watch::WatchService;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::access::Access;
 use crate::gateway;
 use crate::http;
+use crate::http::access::Access;
 use crate::metrics::Metrics;
 use crate::peer::{self, Network};
 use crate::process::descriptors;
-use crate::run::Failure;
+use crate::process::run::Failure;
 use crate::transport::connection_limit::{Listener, Places};
 use crate::transport::connections::{self, Answering, Speaks};
 use crate::transport::grpc::GrpcServices;

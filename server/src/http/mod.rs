@@ -1,6 +1,12 @@
 //! What clients and peers get over plain HTTP: version, health, metrics.
 //!
 //! Paths, bodies and status codes are etcd's (`docs/protocol/http.md`). A gRPC request to a method that does not exist is answered in gRPC's way.
+//!
+//! Beside this file: [`access`] (which pages and hosts may ask), [`paths`] (what is answered before a path is looked up), [`vars`] (`/debug/vars`).
+
+pub(crate) mod access;
+pub(crate) mod paths;
+mod vars;
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -17,11 +23,10 @@ use detcd_io::store::backend::Backend;
 use detcd_server::auth::Caller;
 use detcd_server::context::{ServerContext, VERSION};
 
-use crate::access::Access;
+use self::access::Access;
+use self::paths::Port;
 use crate::metrics::Metrics;
-use crate::paths::{self, Port};
 use crate::transport::grpc::GrpcServices;
-use crate::vars;
 
 const TEXT: &str = "text/plain; charset=utf-8";
 
