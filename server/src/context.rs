@@ -82,7 +82,7 @@ pub struct RequestLimits {
 #[derive(Clone, Debug)]
 pub struct MaintenanceHandles {
     /// Takes requests to defragment.
-    pub defragment: mpsc::Sender<defragment::Ask>,
+    pub defragment: mpsc::Sender<defragment::Request>,
     /// Makes copies.
     pub copies: CopierHandle,
     /// How many reasons there are for clients to go elsewhere.
@@ -101,7 +101,7 @@ impl Drop for Aside {
 impl MaintenanceHandles {
     /// Clients stay.
     #[must_use]
-    pub fn new(defragment: mpsc::Sender<defragment::Ask>, copies: CopierHandle) -> Self {
+    pub fn new(defragment: mpsc::Sender<defragment::Request>, copies: CopierHandle) -> Self {
         Self { defragment, copies, aside: watch::Sender::new(0) }
     }
 

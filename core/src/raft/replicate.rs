@@ -58,9 +58,9 @@ impl Raft {
 
     /// Sends everyone what is worth saying.
     pub(super) fn broadcast_append(&mut self, say: SendWhen, effects: &mut Effects) {
-        let Some((leader, scene)) = self.leading() else { return };
+        let Some((leader, view)) = self.leading() else { return };
         for (&member, progress) in &mut leader.members {
-            append_to(member, progress, say, &scene, effects);
+            append_to(member, progress, say, &view, effects);
         }
     }
 
@@ -76,12 +76,12 @@ impl Raft {
             return;
         }
         let advanced = self.advance_commit(effects);
-        let Some((leader, scene)) = self.leading() else { return };
+        let Some((leader, view)) = self.leading() else { return };
         let Some(progress) = leader.members.get_mut(&from) else { return };
-        if !advanced && progress.told < scene.commit && progress.told.next() < progress.next {
-            append_to(from, progress, SendWhen::NewCommit, &scene, effects);
+        if !advanced && progress.told < view.commit && progress.told.next() < progress.next {
+            append_to(from, progress, SendWhen::NewCommit, &view, effects);
         }
-        while append_to(from, progress, SendWhen::NewEntries, &scene, effects) {}
+        while append_to(from, progress, SendWhen::NewEntries, &view, effects) {}
         self.go_on_with_transfer(from, effects);
     }
 
@@ -94,13 +94,13 @@ impl Raft {
         effects: &mut Effects,
     ) {
         let agreed = self.agreed(hint);
-        let Some((leader, scene)) = self.leading() else {
+        let Some((leader, view)) = self.leading() else {
             return self.ignore(Some(from), Ignored::NotLeader, effects);
         };
         let Some(progress) = leader.members.get_mut(&from) else { return };
         progress.heard = true;
         if progress.on_rejected(index, agreed) {
-            append_to(from, progress, SendWhen::Always, &scene, effects);
+            append_to(from, progress, SendWhen::Always, &view, effects);
         } else {
             self.ignore(Some(from), Ignored::StaleRejection, effects);
         }
@@ -118,26 +118,26 @@ impl Raft {
     /// Tells everyone that the leader is alive, and asks for proof of it while a read waits for one.
     pub(super) fn broadcast_heartbeat(&mut self, effects: &mut Effects) {
         let uncapped = mutated!(self.config, HeartbeatCommitUncapped);
-        let Some((leader, scene)) = self.leading() else { return };
+        let Some((leader, view)) = self.leading() else { return };
         let context = leader.reads.context();
         for (&to, progress) in &mut leader.members {
             // A receiver raises its commit index without looking at terms, so it must have matched that far.
-            let commit = if uncapped { scene.commit } else { scene.commit.min(progress.matched) };
+            let commit = if uncapped { view.commit } else { view.commit.min(progress.matched) };
             progress.told = progress.told.max(commit);
-            let message = Message::Heartbeat { term: scene.term, commit, context: context.clone() };
+            let message = Message::Heartbeat { term: view.term, commit, context: context.clone() };
             effects.push(Effect::Send { to, message });
         }
     }
 
     /// A member heard the leader: what it lacks may have been lost, so say it again.
     pub(super) fn on_heartbeat_answered(&mut self, from: MemberId, context: &Bytes, effects: &mut Effects) {
-        let Some((leader, scene)) = self.leading() else {
+        let Some((leader, view)) = self.leading() else {
             return self.ignore(Some(from), Ignored::NotLeader, effects);
         };
         let Some(progress) = leader.members.get_mut(&from) else { return };
         progress.on_heartbeat_answered();
-        if progress.matched < scene.log.last().index || matches!(progress.flow, ProgressState::Probe(_)) {
-            append_to(from, progress, SendWhen::Always, &scene, effects);
+        if progress.matched < view.log.last().index || matches!(progress.flow, ProgressState::Probe(_)) {
+            append_to(from, progress, SendWhen::Always, &view, effects);
         }
         if !context.is_empty() {
             self.on_proof(from, context, effects);
@@ -206,15 +206,15 @@ pub(super) fn append_to(
     to: MemberId,
     progress: &mut Progress,
     say: SendWhen,
-    scene: &LeaderView<'_>,
+    view: &LeaderView<'_>,
     effects: &mut Effects,
 ) -> bool {
     let hears_nothing = matches!(progress.flow, ProgressState::Snapshot(_));
-    if hears_nothing || (say != SendWhen::Always && progress.is_paused(scene.limits)) {
+    if hears_nothing || (say != SendWhen::Always && progress.is_paused(view.limits)) {
         return false;
     }
     let previous = Index(progress.next.0 - 1);
-    let Some(term) = scene.log.term_at(previous) else {
+    let Some(term) = view.log.term_at(previous) else {
         effects.push(if progress.on_entries_gone() {
             Effect::MakeSnapshot { to }
         } else {
@@ -223,17 +223,17 @@ pub(super) fn append_to(
         });
         return false;
     };
-    let last = if progress.is_full(scene.limits) { previous } else { scene.log.last().index };
-    let entries = scene.log.slice(previous, last, usize::MAX, scene.limits.append_bytes_max);
+    let last = if progress.is_full(view.limits) { previous } else { view.log.last().index };
+    let entries = view.log.slice(previous, last, usize::MAX, view.limits.append_bytes_max);
     if entries.is_empty() && say == SendWhen::NewEntries {
         return false;
     }
     let upto = previous.plus(entries.len() as u64);
-    progress.on_sent(upto, entries.iter().map(Entry::size).sum(), scene.commit);
+    progress.on_sent(upto, entries.iter().map(Entry::size).sum(), view.commit);
     let previous = LogPosition::new(previous, term);
     effects.push(Effect::Send {
         to,
-        message: Message::Append { term: scene.term, previous, entries, commit: scene.commit },
+        message: Message::Append { term: view.term, previous, entries, commit: view.commit },
     });
     true
 }

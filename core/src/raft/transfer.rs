@@ -37,11 +37,11 @@ impl Raft {
         leader.transfer = Some(Transfer { to, is_told: false });
         effects.push(Effect::Arm { timer: Timer::Transfer, within: Delay::exactly(self.config.election.min) });
         self.go_on_with_transfer(to, effects);
-        let Some((leader, scene)) = self.leading() else { return };
+        let Some((leader, view)) = self.leading() else { return };
         if let Some(progress) = leader.members.get_mut(&to)
-            && progress.matched < scene.log.last().index
+            && progress.matched < view.log.last().index
         {
-            append_to(to, progress, SendWhen::Always, &scene, effects);
+            append_to(to, progress, SendWhen::Always, &view, effects);
         }
     }
 

@@ -24,23 +24,23 @@ const UNREAD_PAUSE: Duration = Duration::from_millis(100);
 pub type Answer = Result<(), String>;
 
 /// A request to defragment. It is answered when the store's file is the new one.
-pub type Ask = oneshot::Sender<Answer>;
+pub type Request = oneshot::Sender<Answer>;
 
 /// Defragments when it is asked to. Requests that come meanwhile are carried out together, afterwards.
 pub struct Defragmenter<B> {
-    asks: mpsc::Receiver<Ask>,
+    asks: mpsc::Receiver<Request>,
     /// What is copied between two looks at the committer's jobs.
     chunk: Chunk,
     under_way: Option<UnderWay<B>>,
     /// Somebody asked, and the copy has not begun.
-    waiting: Vec<Ask>,
+    waiting: Vec<Request>,
     /// When the next bit of the store that was replaced is to be given back.
     release_due: Option<Instant>,
 }
 
 struct UnderWay<B> {
     copying: OnlineCopy<B>,
-    asks: Vec<Ask>,
+    asks: Vec<Request>,
     /// When the next chunk is due.
     due: Instant,
     /// The last commit since it began.
@@ -52,7 +52,7 @@ struct UnderWay<B> {
 impl<B: Backend> Defragmenter<B> {
     /// One that is asked through `asks`, and copies a `chunk` at a time.
     #[must_use]
-    pub const fn new(asks: mpsc::Receiver<Ask>, chunk: Chunk) -> Self {
+    pub const fn new(asks: mpsc::Receiver<Request>, chunk: Chunk) -> Self {
         Self { asks, chunk, under_way: None, waiting: Vec::new(), release_due: None }
     }
 
@@ -165,7 +165,7 @@ async fn give_up<B: Backend>(store: &B, under_way: UnderWay<B>, failed: Failed) 
     answer_failed(under_way.asks, failed)
 }
 
-fn answer_failed(asks: Vec<Ask>, failed: Failed) -> Result<(), Fault> {
+fn answer_failed(asks: Vec<Request>, failed: Failed) -> Result<(), Fault> {
     let cause = match failed {
         Failed::Copy(cause) => cause,
         Failed::Store(fault) => return Err(fault),

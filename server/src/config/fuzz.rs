@@ -13,7 +13,7 @@ use serde_json::{Map, Value as Json};
 
 use super::validate::Invalid;
 use super::{Config, Outcome, Refused, Request, read};
-use crate::flags::command_line::{self, Asks};
+use crate::flags::command_line::{self, Invocation};
 use crate::flags::redact::redacted_args;
 use crate::flags::settings::{Settings, Source};
 use crate::flags::table::{Flag, Kind};
@@ -104,7 +104,7 @@ fn check_refusal(refused: &Refused) {
 /// Where there is a file, the command line and the environment have no effect.
 fn check_file_alone(said: &FuzzInput, outcome: &Outcome) {
     let mut typed = Settings::default();
-    let Ok(Asks::Start { left_over: None }) = command_line::read(&said.words, &mut typed) else { return };
+    let Ok(Invocation::Start { left_over: None }) = command_line::read(&said.words, &mut typed) else { return };
     let is_named = |(name, path): &&(String, String)| name == "ETCD_CONFIG_FILE" && !path.is_empty();
     let by_variable = said.variables.iter().find(|(name, _)| name == "ETCD_CONFIG_FILE").filter(is_named).is_some();
     let path = typed.text("config-file");
@@ -120,7 +120,7 @@ fn check_file_alone(said: &FuzzInput, outcome: &Outcome) {
 /// What the flags ask for, said again by each source.
 fn check_roads(words: &[String]) {
     let mut typed = Settings::default();
-    let Ok(Asks::Start { left_over: None }) = command_line::read(words, &mut typed) else { return };
+    let Ok(Invocation::Start { left_over: None }) = command_line::read(words, &mut typed) else { return };
     if typed.switch("version") || !typed.text("config-file").is_empty() {
         return;
     }

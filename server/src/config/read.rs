@@ -1,4 +1,4 @@
-//! The whole road from a command line and an environment to a configuration.
+//! The whole way from a command line and an environment to a configuration.
 //!
 //! Invariant: this is the only place that knows the order of the sources – help, leftovers, version, then either the configuration file alone
 //! or the environment under the command line – and it reads nothing but what it is given.
@@ -6,9 +6,9 @@
 use std::io;
 use std::path::Path;
 
-use super::validate::{Road, validate};
+use super::validate::{Origin, validate};
 use super::{Outcome, Refused, Request, build};
-use crate::flags::command_line::{self, Asks};
+use crate::flags::command_line::{self, Invocation};
 use crate::flags::file::FileFault;
 use crate::flags::settings::{Settings, Source};
 use crate::flags::{environment, file};
@@ -29,9 +29,9 @@ fn request(
 ) -> Result<Request, Refused> {
     let mut typed = Settings::default();
     match command_line::read(words, &mut typed)? {
-        Asks::Help => return Ok(Request::Help),
-        Asks::Start { left_over: Some(word) } => return Err(Refused::LeftOver(word)),
-        Asks::Start { left_over: None } => {}
+        Invocation::Help => return Ok(Request::Help),
+        Invocation::Start { left_over: Some(word) } => return Err(Refused::LeftOver(word)),
+        Invocation::Start { left_over: None } => {}
     }
     if typed.switch("version") {
         return Ok(Request::Version);
@@ -40,13 +40,13 @@ fn request(
         "" => variables.iter().find(|(name, _)| name == "ETCD_CONFIG_FILE").map_or("", |(_, path)| path.as_str()),
         path => path,
     };
-    let (settings, road) = if path.is_empty() {
+    let (settings, origin) = if path.is_empty() {
         environment::read(variables, &mut typed, lines)?;
-        (typed, Road::Typed)
+        (typed, Origin::CommandLine)
     } else {
-        (from_file(path, &open, lines)?, Road::File)
+        (from_file(path, &open, lines)?, Origin::File)
     };
-    validate(&settings, road, lines)?;
+    validate(&settings, origin, lines)?;
     deprecations(&settings, lines);
     let config = build::build(&settings, open, lines)?;
     Ok(Request::Start(Box::new(config)))

@@ -217,9 +217,9 @@ impl Invalid {
 
 /// Which rules apply: one of them asks what was typed.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Road {
+pub enum Origin {
     /// Command line and environment.
-    Typed,
+    CommandLine,
     /// The configuration file.
     File,
 }
@@ -228,15 +228,18 @@ pub enum Road {
 ///
 /// # Errors
 /// The first rule that is broken.
-pub fn validate(settings: &Settings, road: Road, lines: &mut Vec<Line>) -> Result<(), Invalid> {
+pub fn validate(settings: &Settings, origin: Origin, lines: &mut Vec<Line>) -> Result<(), Invalid> {
     if settings.text("discovery-fallback") == "proxy" {
         return Err(Invalid::DiscoveryFallback);
     }
     logging::check(settings)?;
     addresses(settings, lines)?;
-    bootstrap(settings, road)?;
+    bootstrap(settings, origin)?;
     times(settings)?;
-    if road == Road::Typed && settings.is_set("listen-client-urls") && !settings.is_set("advertise-client-urls") {
+    if origin == Origin::CommandLine
+        && settings.is_set("listen-client-urls")
+        && !settings.is_set("advertise-client-urls")
+    {
         return Err(Invalid::AdvertiseClientUnset);
     }
     features(settings, lines)?;
@@ -291,19 +294,19 @@ fn callable(urls: &[Url]) -> Result<(), String> {
     Ok(())
 }
 
-fn bootstrap(settings: &Settings, road: Road) -> Result<(), Invalid> {
+fn bootstrap(settings: &Settings, origin: Origin) -> Result<(), Invalid> {
     let state = settings.text("initial-cluster-state");
     if !matches!(state, "new" | "existing") {
         return Err(Invalid::ClusterState(state.to_owned()));
     }
     let endpoints = settings.texts("discovery-endpoints");
     let by_service = !settings.text("discovery-srv").is_empty();
-    let by_name = road == Road::Typed && !settings.text("discovery-srv-name").is_empty();
+    let by_name = origin == Origin::CommandLine && !settings.text("discovery-srv-name").is_empty();
     let discovers = by_service || by_name || !endpoints.is_empty();
     // A default cluster gives way to a discovery; one that was asked for does not.
-    let is_asked_for = match road {
-        Road::Typed => settings.is_set("initial-cluster"),
-        Road::File => settings.text("initial-cluster") != DEFAULT_CLUSTER,
+    let is_asked_for = match origin {
+        Origin::CommandLine => settings.is_set("initial-cluster"),
+        Origin::File => settings.text("initial-cluster") != DEFAULT_CLUSTER,
     };
     let by_list = !settings.text("initial-cluster").is_empty() && (is_asked_for || !discovers);
     if [by_list, by_service, !endpoints.is_empty()].iter().filter(|&&way| way).count() > 1 {

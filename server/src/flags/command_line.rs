@@ -10,7 +10,7 @@ use super::table::{FLAGS, Kind, position};
 
 /// What the command line asks for besides values.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub enum Asks {
+pub enum Invocation {
     /// `-h`, `-help`: the help, and nothing else.
     Help,
     /// A start, unless a word was left over.
@@ -58,15 +58,15 @@ pub enum FlagFault {
 ///
 /// # Errors
 /// The first word that cannot be taken.
-pub fn read(words: &[String], settings: &mut Settings) -> Result<Asks, FlagFault> {
+pub fn read(words: &[String], settings: &mut Settings) -> Result<Invocation, FlagFault> {
     let mut words = words.iter();
     while let Some(word) = words.next() {
         let Some(flag) = word.strip_prefix('-').filter(|flag| !flag.is_empty()) else {
-            return Ok(Asks::Start { left_over: Some(word.clone()) });
+            return Ok(Invocation::Start { left_over: Some(word.clone()) });
         };
         let flag = flag.strip_prefix('-').unwrap_or(flag);
         if flag.is_empty() {
-            return Ok(Asks::Start { left_over: words.next().cloned() });
+            return Ok(Invocation::Start { left_over: words.next().cloned() });
         }
         if flag.starts_with(['-', '=']) {
             return Err(FlagFault::Syntax(word.clone()));
@@ -77,7 +77,7 @@ pub fn read(words: &[String], settings: &mut Settings) -> Result<Asks, FlagFault
         };
         let Some(place) = position(name) else {
             let is_help = name == "h" || name == "help";
-            return if is_help { Ok(Asks::Help) } else { Err(FlagFault::NotDefined(name.to_owned())) };
+            return if is_help { Ok(Invocation::Help) } else { Err(FlagFault::NotDefined(name.to_owned())) };
         };
         let flag = &FLAGS[place];
         let value = match value {
@@ -94,7 +94,7 @@ pub fn read(words: &[String], settings: &mut Settings) -> Result<Asks, FlagFault
             }
         })?;
     }
-    Ok(Asks::Start { left_over: None })
+    Ok(Invocation::Start { left_over: None })
 }
 
 #[cfg(test)]
@@ -106,9 +106,9 @@ mod tests {
         let mut settings = Settings::default();
         match read(&words, &mut settings) {
             Err(fault) => fault.to_string(),
-            Ok(Asks::Help) => "help".to_owned(),
-            Ok(Asks::Start { left_over: Some(word) }) => format!("left {word}"),
-            Ok(Asks::Start { left_over: None }) => {
+            Ok(Invocation::Help) => "help".to_owned(),
+            Ok(Invocation::Start { left_over: Some(word) }) => format!("left {word}"),
+            Ok(Invocation::Start { left_over: None }) => {
                 format!("name {} pre-vote {}", settings.text("name"), settings.switch("pre-vote"))
             }
         }
