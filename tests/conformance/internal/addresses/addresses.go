@@ -4,6 +4,7 @@ package addresses
 import (
 	"bufio"
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"io"
@@ -17,11 +18,13 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/encoding/gzip"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"detcd.io/conformance/internal/certificates"
 	"detcd.io/conformance/internal/pair"
 	"detcd.io/conformance/internal/process"
 )
@@ -39,7 +42,8 @@ type setting struct {
 // server is one that runs.
 type server struct {
 	client, http, metrics string
-	path                  string // of a socket in the file system
+	path                  string      // of a socket in the file system
+	secure                *tls.Config // of its clients; nil without TLS
 }
 
 var settings = []setting{
@@ -63,7 +67,18 @@ var settings = []setting{
 	}, func(s server) []string {
 		return slices.Concat(s.paths("unix:"+s.path), s.grpc("unix:"+s.path))
 	}},
+	{secureSocket, func(_, _ string) []string {
+		return []string{"--listen-client-urls=unixs://socket", "--advertise-client-urls=unixs://socket"}
+	}, func(s server) []string {
+		socket, plain, stranger := "unix:"+s.path, s, s
+		plain.secure, stranger.secure = nil, s.secure.Clone()
+		stranger.secure.Certificates = nil
+		return slices.Concat(s.paths(socket), s.grpc(socket), plain.grpc(socket), stranger.grpc(socket))
+	}},
 }
+
+// secureSocket is the setting in which servers have a certificate, and ask for one.
+const secureSocket = "unixs"
 
 // Run starts both servers in each setting and returns how many answers agreed, and the others.
 func Run(ctx context.Context, binaries pair.Binaries, root string) (passed int, differences []string) {
@@ -106,11 +121,21 @@ func (s setting) ask(name, binary, dir string) ([]string, error) {
 	}
 	m := process.New(name, binary, dir)
 	m.Flags = s.flags(ports[0], ports[1])
+	var secure *tls.Config
+	if s.name == secureSocket {
+		if m.Authority, err = certificates.New(filepath.Join(dir, "tls")); err != nil {
+			return nil, err
+		}
+		if secure, err = m.Authority.Client(""); err != nil {
+			return nil, err
+		}
+		secure.ServerName = "localhost"
+	}
 	defer m.Kill()
 	if err := m.Launch(); err != nil {
 		return nil, err
 	}
-	server := server{client: m.Addr(), http: ports[0], metrics: ports[1], path: filepath.Join(dir, "socket")}
+	server := server{client: m.Addr(), http: ports[0], metrics: ports[1], path: filepath.Join(dir, "socket"), secure: secure}
 	deadline := time.Now().Add(patience)
 	for m.Logged("ready to serve client requests") == 0 {
 		if time.Now().After(deadline) || !m.Running() {
@@ -118,7 +143,21 @@ func (s setting) ask(name, binary, dir string) ([]string, error) {
 		}
 		time.Sleep(20 * time.Millisecond)
 	}
+	// Its versions are among the answers, and come a little later.
+	for !server.hasVersions() {
+		if time.Now().After(deadline) {
+			return nil, fmt.Errorf("%s does not tell its versions\n%s", name, m.Tail())
+		}
+		time.Sleep(20 * time.Millisecond)
+	}
 	return s.answers(server), nil
+}
+
+func (s server) hasVersions() bool {
+	return slices.ContainsFunc([]string{"unix:" + s.path, s.http, s.client}, func(address string) bool {
+		said := s.ask(address, http.MethodGet, "/version", "localhost", "")
+		return strings.Contains(said, `etcdcluster\":\"3.7.`) && strings.Contains(said, `storage\":\"3.7.`)
+	})
 }
 
 // paths asks for everything that any address has.
@@ -160,6 +199,9 @@ func (s server) ask(address, method, path, host, origin string) string {
 	if err != nil {
 		return what + "nobody listens"
 	}
+	if s.secure != nil {
+		connection = tls.Client(connection, s.secure)
+	}
 	defer connection.Close()
 	_ = connection.SetDeadline(time.Now().Add(patience))
 	request, err := http.NewRequest(method, "http://"+host+path, nil)
@@ -197,8 +239,12 @@ func (s server) ask(address, method, path, host, origin string) string {
 // grpc says whether an address takes gRPC, in the clear and packed.
 func (s server) grpc(address string) []string {
 	var all []string
+	transport := insecure.NewCredentials()
+	if s.secure != nil {
+		transport = credentials.NewTLS(s.secure)
+	}
 	for _, packed := range []bool{false, true} {
-		options := []grpc.DialOption{grpc.WithTransportCredentials(insecure.NewCredentials())}
+		options := []grpc.DialOption{grpc.WithTransportCredentials(transport)}
 		if packed {
 			options = append(options, grpc.WithDefaultCallOptions(grpc.UseCompressor(gzip.Name)))
 		}
