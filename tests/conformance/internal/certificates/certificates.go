@@ -75,6 +75,14 @@ func (a *Authority) Flags() []string {
 	}
 }
 
+// PeerFlags do the same between members.
+func (a *Authority) PeerFlags() []string {
+	return []string{
+		"--peer-cert-file", a.path("server.pem"), "--peer-key-file", a.path("server.key"),
+		"--peer-trusted-ca-file", a.path("authority.pem"), "--peer-client-cert-auth",
+	}
+}
+
 // Client is the side of a client whose certificate has this common name; it may be empty.
 func (a *Authority) Client(name string) (*tls.Config, error) {
 	a.mu.Lock()

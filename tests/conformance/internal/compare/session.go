@@ -148,6 +148,15 @@ func (s *Session) Close() {
 	_ = s.conn.Close()
 }
 
+// LogOut ends the connections of one who has their own, and with them the token that their client holds.
+func (s *Session) LogOut(as script.As) {
+	as.Token = ""
+	if other := s.others[as]; other != nil {
+		other.Close()
+		delete(s.others, as)
+	}
+}
+
 // of returns the connections of whoever has a certificate or a client of their own.
 func (s *Session) of(as script.As) (*Session, error) {
 	if as.Token = ""; as == (script.As{}) {

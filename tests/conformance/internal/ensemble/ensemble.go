@@ -3,6 +3,7 @@ package ensemble
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"path/filepath"
@@ -12,6 +13,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 
+	"detcd.io/conformance/internal/certificates"
 	"detcd.io/conformance/internal/pair"
 	"detcd.io/conformance/internal/process"
 )
@@ -43,14 +45,20 @@ type Cluster struct {
 	Members []*Member
 	Login   Login
 
-	binaries pair.Binaries
-	dir      string
-	made     int
+	binaries  pair.Binaries
+	authority *certificates.Authority
+	dir       string
+	made      int
 }
 
 // Found starts a new cluster with an etcd for each `e` and a detcd for each `d`, all with these flags.
 func Found(binaries pair.Binaries, kinds, dir string, flags ...string) (*Cluster, error) {
-	c := &Cluster{binaries: binaries, dir: dir}
+	return FoundWith(binaries, nil, kinds, dir, flags...)
+}
+
+// FoundWith does the same with TLS for clients and between members, if there is an authority.
+func FoundWith(binaries pair.Binaries, authority *certificates.Authority, kinds, dir string, flags ...string) (*Cluster, error) {
+	c := &Cluster{binaries: binaries, authority: authority, dir: dir}
 	for _, kind := range kinds {
 		if _, err := c.member(Kind(kind)); err != nil {
 			return nil, err
@@ -85,6 +93,7 @@ func (c *Cluster) member(kind Kind) (*Member, error) {
 	c.made++
 	member := &Member{Member: process.New(name+" "+id, binary, filepath.Join(c.dir, id)), Kind: kind, login: &c.Login}
 	member.Place = &process.Place{Name: id, Peer: ports[0]}
+	member.Authority = c.authority
 	c.Members = append(c.Members, member)
 	return member, nil
 }
@@ -99,7 +108,7 @@ func (c *Cluster) program(kind Kind) (name, binary string) {
 func (c *Cluster) initial() string {
 	var all []string
 	for _, member := range c.Members {
-		all = append(all, fmt.Sprintf("%s=http://%s", member.Place.Name, member.Place.Peer))
+		all = append(all, member.Place.Name+"="+member.PeerURL())
 	}
 	return strings.Join(all, ",")
 }
@@ -117,10 +126,17 @@ func (m *Member) Connect() error {
 	if m.Client != nil {
 		_ = m.Client.Close()
 	}
+	var secure *tls.Config
+	if m.Authority != nil {
+		var err error
+		if secure, err = m.Authority.Client(""); err != nil {
+			return err
+		}
+	}
 	// Who logs in does so at once, for which somebody must lead.
 	return Until(context.Background(), "connect to "+m.Name, func(context.Context) (err error) {
 		m.Client, err = clientv3.New(clientv3.Config{
-			Endpoints: []string{"http://" + m.Addr()}, DialTimeout: 5 * time.Second, Logger: zap.NewNop(),
+			Endpoints: []string{m.URL()}, TLS: secure, DialTimeout: 5 * time.Second, Logger: zap.NewNop(),
 			Username: m.login.User, Password: m.login.Password,
 		})
 		return err
@@ -129,7 +145,7 @@ func (m *Member) Connect() error {
 
 // Status is what the member says of itself.
 func (m *Member) Status(ctx context.Context) (*clientv3.StatusResponse, error) {
-	return m.Client.Status(ctx, "http://"+m.Addr())
+	return m.Client.Status(ctx, m.URL())
 }
 
 // End kills everyone.
@@ -232,7 +248,7 @@ func (c *Cluster) Agree(ctx context.Context) error {
 			if !member.Running() {
 				continue
 			}
-			hash, err := member.Client.HashKV(ctx, "http://"+member.Addr(), 0)
+			hash, err := member.Client.HashKV(ctx, member.URL(), 0)
 			if err != nil {
 				return fmt.Errorf("%s: %w", member.Name, err)
 			}
@@ -302,7 +318,7 @@ func (c *Cluster) add(ctx context.Context, by *Member, kind Kind, isLearner bool
 	if joining, err = c.member(kind); err != nil {
 		return nil, 0, err
 	}
-	urls := []string{"http://" + joining.Place.Peer}
+	urls := []string{joining.PeerURL()}
 	err = Until(ctx, "add "+joining.Name, func(ctx context.Context) error {
 		add := by.Client.MemberAdd
 		if isLearner {

@@ -14,6 +14,8 @@ import (
 	"strings"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
 	"detcd.io/conformance/internal/compare"
 	"detcd.io/conformance/internal/ensemble"
 	"detcd.io/conformance/internal/generate"
@@ -41,7 +43,7 @@ func Run(ctx context.Context, config Config) (passed int, differences []string) 
 		}
 		began := time.Now()
 		p, err := begin(config, story)
-		if err == nil && story.hasUsers {
+		if err == nil && p.access.HasUsers {
 			err = p.users(ctx)
 		}
 		if err == nil {
@@ -100,19 +102,22 @@ func begin(config Config, story story) (*play, error) {
 		sessions:  map[*ensemble.Member]*compare.Session{},
 		generator: generate.New(config.Seed),
 		rng:       rand.New(rand.NewPCG(config.Seed, 0x6d69786564)),
-		access:    compare.Access{HasUsers: story.hasUsers, Tokens: compare.NewTokens()},
+		access:    compare.Access{HasUsers: story.setting != "", Tokens: compare.NewTokens()},
 		revision:  1,
 	}
-	if story.hasUsers {
-		p.generator = generate.WithUsers(config.Seed, script.Users)
-		p.single.Flags = pair.UserFlags()
+	if p.access.HasUsers {
+		p.generator = generate.WithUsers(config.Seed, story.setting)
 	}
-	var err error
-	if p.Cluster, err = ensemble.Found(config.Binaries, story.founders, dir, p.single.Flags...); err != nil {
+	authority, flags, err := pair.Prepare(story.setting, dir)
+	if err != nil {
+		return p, err
+	}
+	p.single.Flags, p.single.Authority, p.access.Authority = flags, authority, authority
+	if p.Cluster, err = ensemble.FoundWith(config.Binaries, authority, story.founders, dir, flags...); err != nil {
 		return p, err
 	}
 	if err = p.single.Start(); err == nil {
-		p.reference, err = compare.Dial(p.single.Addr(), compare.Access{HasUsers: story.hasUsers})
+		p.reference, err = compare.Dial(p.single.Addr(), compare.Access{Authority: authority, HasUsers: p.access.HasUsers})
 	}
 	if err != nil {
 		p.end()
@@ -152,6 +157,10 @@ func (p *play) forget(member *ensemble.Member) {
 func isShared(op script.Op) bool {
 	switch op.Kind {
 	case script.MemberList, script.Status, script.Watch, script.Kill, script.Stop:
+		return false
+	}
+	// The hash of a compaction at 0 is told for that of the newest revision, by etcd too, until a member starts again.
+	if compaction, is := op.Request.(*pb.CompactionRequest); is && compaction.Revision == 0 {
 		return false
 	}
 	method := op.Kind.Method()
@@ -194,6 +203,17 @@ func (p *play) do(ctx context.Context, op script.Op, by *ensemble.Member) error 
 	// What a member answers from its own state is to be the newest.
 	if err := session.CatchUp(ctx); err != nil {
 		return fmt.Errorf("%s does not read: %w", by.Name, err)
+	}
+	if p.access.HasUsers {
+		// That may have renewed the keeper's token: both sides must hold tokens of the same age.
+		if err := p.reference.CatchUp(ctx); err != nil {
+			return fmt.Errorf("%s does not read: %w", p.single.Name, err)
+		}
+	}
+	if op.As.User != "" {
+		// Each member has its own client of this user. A kept one may hold an older token than the single etcd's, or none and go by its certificate.
+		defer session.LogOut(op.As)
+		defer p.reference.LogOut(op.As)
 	}
 	verdict := compare.RunElsewhere(ctx, p.reference, session, op)
 	// A hash depends on how far a compaction has come.

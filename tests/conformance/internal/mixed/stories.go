@@ -11,25 +11,28 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"detcd.io/conformance/internal/ensemble"
+	"detcd.io/conformance/internal/script"
 )
 
 // story is one way of being a cluster of both kinds.
 type story struct {
 	name     string
 	founders string
-	hasUsers bool // who all have their own rights
+	setting  script.Setting // empty without users
 	play     func(context.Context, *play) error
 }
 
 var stories = []story{
-	{"founded-by-two-etcd-and-one-detcd", "eed", false, founded},
-	{"founded-by-one-etcd-and-two-detcd", "edd", false, founded},
-	{"detcd-joins-etcd", "e", false, func(ctx context.Context, p *play) error { return takeOver(ctx, p, ensemble.Detcd, etcdKeeps) }},
-	{"etcd-joins-detcd", "d", false, func(ctx context.Context, p *play) error { return takeOver(ctx, p, ensemble.Etcd, detcdKeeps) }},
-	{"exchanged-in-place", "eee", false, exchanged},
-	{"users-of-detcd", "ddd", true, founded},
-	{"users-of-both", "eed", true, founded},
-	{"users-when-detcd-joins-etcd", "e", true, func(ctx context.Context, p *play) error { return takeOver(ctx, p, ensemble.Detcd, etcdKeeps) }},
+	{"founded-by-two-etcd-and-one-detcd", "eed", "", founded},
+	{"founded-by-one-etcd-and-two-detcd", "edd", "", founded},
+	{"detcd-joins-etcd", "e", "", func(ctx context.Context, p *play) error { return takeOver(ctx, p, ensemble.Detcd, etcdKeeps) }},
+	{"etcd-joins-detcd", "d", "", func(ctx context.Context, p *play) error { return takeOver(ctx, p, ensemble.Etcd, detcdKeeps) }},
+	{"exchanged-in-place", "eee", "", exchanged},
+	{"users-of-detcd", "ddd", script.Users, founded},
+	{"users-of-both", "eed", script.Users, founded},
+	{"users-when-detcd-joins-etcd", "e", script.Users, func(ctx context.Context, p *play) error { return takeOver(ctx, p, ensemble.Detcd, etcdKeeps) }},
+	{"users-with-tls", "edd", script.UsersTLS, brief},
+	{"users-with-signed-tokens", "edd", script.UsersSigned, brief},
 }
 
 // Entries that a leader may keep for members that are behind; with more, a new one needs a snapshot.
@@ -51,6 +54,19 @@ func founded(ctx context.Context, p *play) error {
 			lost = p.Members[(round+1)%len(p.Members)]
 		}
 		if err := p.without(ctx, lost, p.config.Ops/(2*rounds)); err != nil {
+			return err
+		}
+	}
+	return p.sweep(ctx)
+}
+
+// brief lets the first two lead, each for a while without the other. No leader is lost, so nobody waits for an election.
+func brief(ctx context.Context, p *play) error {
+	for i := range 2 {
+		if err := p.lead(ctx, p.Members[i], p.config.Ops/3); err != nil {
+			return err
+		}
+		if err := p.without(ctx, p.Members[1-i], p.config.Ops/6); err != nil {
 			return err
 		}
 	}

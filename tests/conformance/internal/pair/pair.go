@@ -48,7 +48,7 @@ func StartIn(binaries Binaries, root string, setting script.Setting, flags ...st
 		Detcd: process.New("detcd", binaries.Detcd, filepath.Join(dir, "detcd")),
 		dir:   dir,
 	}
-	authority, more, err := prepare(setting, dir)
+	authority, more, err := Prepare(setting, dir)
 	if err != nil {
 		return nil, err
 	}
@@ -66,8 +66,8 @@ func StartIn(binaries Binaries, root string, setting script.Setting, flags ...st
 // UserFlags are those of servers with users.
 func UserFlags() []string { return []string{"--bcrypt-cost", bcryptCost} }
 
-// prepare writes the files that a setting needs, and names its flags.
-func prepare(setting script.Setting, dir string) (*certificates.Authority, []string, error) {
+// Prepare writes the files that a setting needs, and names its flags.
+func Prepare(setting script.Setting, dir string) (*certificates.Authority, []string, error) {
 	flags := UserFlags()
 	switch setting {
 	case "":

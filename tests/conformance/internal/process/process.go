@@ -43,7 +43,7 @@ type Member struct {
 	Env []string
 	// Place is set for one of several members; otherwise it is alone.
 	Place *Place
-	// Authority, if set, has signed the server's certificate, and clients must have one of it.
+	// Authority, if set, has signed the server's certificate, and clients and other members must have one of it.
 	Authority *certificates.Authority
 
 	binary string
@@ -106,6 +106,14 @@ func (m *Member) withScheme(url string) string {
 // PeerAddr is where the running member serves other members.
 func (m *Member) PeerAddr() string { return m.peer }
 
+// PeerURL is the same with its scheme; that of one of several is known before it starts.
+func (m *Member) PeerURL() string {
+	if m.Place == nil {
+		return "http://" + m.peer
+	}
+	return m.withScheme("http://" + m.Place.Peer)
+}
+
 // DataDir is the member's data directory.
 func (m *Member) DataDir() string {
 	if m.data != "" {
@@ -162,14 +170,14 @@ func (m *Member) launch() error {
 	name, peerURL, clientURL, initial, state := MemberName, PeerURL, ClientURL, MemberName+"="+PeerURL, "new"
 	if m.Place != nil {
 		m.peer, clientURL = m.Place.Peer, "http://"+m.client
-		name, peerURL, initial, state = m.Place.Name, "http://"+m.peer, m.Place.Initial, m.Place.State
+		name, peerURL, initial, state = m.Place.Name, m.PeerURL(), m.Place.Initial, m.Place.State
 	}
 	words := append([]string{
 		"--name", name,
 		"--data-dir", m.DataDir(),
 		"--listen-client-urls", m.URL(),
 		"--advertise-client-urls", m.withScheme(clientURL),
-		"--listen-peer-urls", "http://" + m.peer,
+		"--listen-peer-urls", m.PeerURL(),
 		"--initial-advertise-peer-urls", peerURL,
 		"--initial-cluster", initial,
 		"--initial-cluster-state", state,
@@ -177,6 +185,9 @@ func (m *Member) launch() error {
 	}, m.Flags...)
 	if m.Authority != nil {
 		words = append(words, m.Authority.Flags()...)
+		if m.Place != nil {
+			words = append(words, m.Authority.PeerFlags()...)
+		}
 	}
 	if m.Words != nil {
 		if words, err = m.Words(m, words); err != nil {
