@@ -10,6 +10,7 @@
 //	conformance locks [flags]            locks, elections, and the client's package for both
 //	conformance packages [flags]         what the client's other packages tell
 //	conformance gateway [flags]          requests in JSON, over HTTP and WebSocket
+//	conformance api [flags]              every method, every route, every error
 //	conformance move [flags]             data directories from etcd to detcd and back
 //	conformance peers [flags]            the peers' port, and clusters of both
 //	conformance mixed [flags]            operations through clusters of both
@@ -36,6 +37,7 @@ import (
 	"time"
 
 	"detcd.io/conformance/internal/addresses"
+	"detcd.io/conformance/internal/api"
 	"detcd.io/conformance/internal/files"
 	"detcd.io/conformance/internal/gateway"
 	"detcd.io/conformance/internal/locks"
@@ -103,7 +105,7 @@ func start(args []string) int {
 // alone are comparisons that a word asks for.
 var alone = map[string]comparison{
 	"addresses": addresses.Run, "monitor": monitor.Run, "peers": peers.Run, "starts": starts.Run, "signals": signals.Run, "quota": run.Quota, "locks": locks.Run,
-	"packages": packages.Run, "gateway": gateway.Run,
+	"packages": packages.Run, "gateway": gateway.Run, "api": api.Run,
 }
 
 type options struct {
@@ -117,7 +119,7 @@ type options struct {
 	mixed, clusters      bool
 	starts, quota, users bool
 	locks, packages      bool
-	gateway              bool
+	gateway, api         bool
 	jobs                 int
 	replay, dir          string
 }
@@ -147,6 +149,7 @@ func parse(args []string) (options, error) {
 	flags.BoolVar(&o.locks, "locks", true, "compare locks and elections")
 	flags.BoolVar(&o.packages, "packages", true, "compare what the client's helper packages tell")
 	flags.BoolVar(&o.gateway, "gateway", true, "compare answers in JSON")
+	flags.BoolVar(&o.api, "api", true, "call every method and route, and bring about every error")
 	flags.BoolVar(&o.users, "users", true, "give half as many operations in the names of users with different rights, too")
 	flags.IntVar(&o.jobs, "jobs", 4, "comparisons at a time")
 	flags.StringVar(&o.replay, "replay", "", "repeat this script instead of drawing operations")

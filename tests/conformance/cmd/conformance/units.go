@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"detcd.io/conformance/internal/addresses"
+	"detcd.io/conformance/internal/api"
 	"detcd.io/conformance/internal/clusters"
 	"detcd.io/conformance/internal/gateway"
 	"detcd.io/conformance/internal/locks"
@@ -39,6 +40,7 @@ func units(ctx context.Context, o options, config run.Config) (all []unit, err e
 		}
 	}
 	onBoth("starts", o.starts, starts.Run)
+	onBoth("api", o.api, api.Run)
 	onBoth("addresses", o.starts, addresses.Run)
 	for _, story := range when(o.mixed, mixed.Stories()) {
 		add("mixed "+story, func(ctx context.Context) run.Score {
