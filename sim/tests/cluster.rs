@@ -31,7 +31,7 @@ fn clusters_keep_every_promise() {
     }
 }
 
-/// `SEEDS=500` makes a campaign of it.
+/// With seed 3 a sound member is late with its compaction. `SEEDS=500` makes a campaign of it.
 #[test]
 fn a_member_with_a_rotten_row_is_named_and_nobody_else() {
     let seeds = std::env::var("SEEDS").map_or(12, |seeds| seeds.parse().expect("SEEDS is a number"));

@@ -24,6 +24,8 @@ use crate::context::ServerContext;
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Between a difference and the look that confirms it.
 const SECOND_LOOK: Duration = Duration::from_secs(1);
+/// Looks after which nobody waits any longer for a member that could tip the balance: one that started again has forgotten its hashes.
+const LOOKS_MAX: usize = 30;
 /// For the search for the place where a difference begins.
 const SEARCH: Duration = Duration::from_secs(60);
 
@@ -42,6 +44,8 @@ struct Difference {
     revision: i64,
     /// Whether most of the others hold the same.
     is_clear: bool,
+    /// Whether that is unclear only so far: a member has answered that is not through with the same compaction.
+    is_undecided: bool,
     members: Vec<MemberId>,
 }
 
@@ -59,7 +63,7 @@ pub async fn run<B: Backend>(member: ServerContext<B>, comparison: Comparison, p
         if !comparer.member.driver().gauges().leads() {
             continue;
         }
-        let Some(first) = comparer.look().await else { continue };
+        let Some(first) = comparer.look_until_decided().await else { continue };
         if !comparer.is_still_there_after(SECOND_LOOK).await {
             return;
         }
@@ -77,6 +81,18 @@ impl<B: Backend> Comparer<B> {
             () = self.member.driver().stopped() => false,
             () = tokio::time::sleep(pause) => true,
         }
+    }
+
+    /// Members take different times for a compaction. Without the slow ones there may be no majority, and all would be accused.
+    async fn look_until_decided(&mut self) -> Option<Difference> {
+        let mut difference = self.look().await?;
+        for _ in 0..LOOKS_MAX {
+            if !difference.is_undecided || !self.is_still_there_after(SECOND_LOOK).await {
+                break;
+            }
+            difference = self.look().await?;
+        }
+        Some(difference)
     }
 
     async fn look(&mut self) -> Option<Difference> {
@@ -121,7 +137,10 @@ impl<B: Backend> Comparer<B> {
     fn judge(&self, own: &KeysHash, others: &[Seen]) -> (bool, Option<Difference>) {
         let members = self.member.store().membership().iter().len();
         let own_id = self.member.identity().member;
-        let found = |is_clear, members| Some(Difference { revision: own.revision, is_clear, members });
+        let lags = others.iter().any(|other| other.compacted != own.compacted);
+        let found = |is_clear: bool, members| {
+            Some(Difference { revision: own.revision, is_clear, is_undecided: lags && !is_clear, members })
+        };
         match judge(hashes::seen_here(own_id, own), others, members) {
             Verdict::Same(compared) => {
                 tracing::info!(comparison = ?self.comparison, revision = own.revision, compared, members, "members hold the same data");
@@ -137,7 +156,7 @@ impl<B: Backend> Comparer<B> {
 
     /// Names who is wrong, has the cluster take no more writes, and looks for the place where the difference begins.
     async fn tell(&self, difference: &Difference) {
-        let Difference { revision, is_clear, members } = difference;
+        let Difference { revision, is_clear, members, .. } = difference;
         // As in etcd, an alarm of nobody means all of them.
         let accused = if *is_clear { members.as_slice() } else { &[MemberId(0)] };
         self.member.counters().corruption.set(accused, *revision);

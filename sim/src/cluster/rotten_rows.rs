@@ -29,8 +29,10 @@ use crate::run::{Members as _, on_thread};
 const OVERRIDES: &str = "operations,laggard,quota,retention,crowd,large-values,trouble=10,rate=60";
 /// Between two comparisons.
 const PAUSE: Duration = Duration::from_millis(700);
-/// For rows to reach every store, or a leader to look twice and search.
+/// For rows to reach every store.
 const SETTLE: Duration = Duration::from_secs(6);
+/// For the slowest compaction, and a leader to look twice and search.
+const FOUND_WITHIN: Duration = Duration::from_secs(30);
 /// Rows of which one rots.
 const ROWS: u64 = 20;
 
@@ -86,7 +88,7 @@ async fn acts(options: &Options, check: Check, trace: Trace) -> Result<bool, Vio
             Place::UpTo(revision)
         }
     };
-    cluster.rest(SETTLE).await?;
+    cluster.rest(FOUND_WITHIN).await?;
     expect_alarms(&cluster, &[id])?;
     let found = cluster.net.housed(leader).expect("it runs").0.counters().corruption.read();
     if !found.iter().map(|(id, finding)| (*id, finding.place.as_ref())).eq([(id, Some(&begins))]) {
