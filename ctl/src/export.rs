@@ -4,7 +4,7 @@
 //! etcd replays it. Of the member's own directory nothing but lock files
 //! is written. The output appears by one rename, whole and durable, or not at all.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use detcd_io::boot::data_dir::{DataDir, MemberDir, Presence};
 use detcd_io::boot::inspect::{MemberPaths, inspect};
@@ -15,8 +15,8 @@ use detcd_io::store::buckets::{self, Bucket};
 use detcd_io::store::lmdb::Lmdb;
 use detcd_io::wal;
 
-use crate::ToolError;
 use crate::database::{self, Digest};
+use crate::{ToolError, appear, refused};
 
 /// What was exported.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -53,7 +53,7 @@ pub async fn export(places: &MemberPaths, output: &Path) -> Result<Exported, Too
     let staged = output.join("member.tmp");
     match write(&disk, places, &backend, &staged).await {
         Ok((digest, logs, snaps)) => {
-            appear(&disk, &staged, output).await?;
+            appear(&disk, &staged, &output.join("member")).await?;
             Ok(Exported { digest, applied, logs, snaps })
         }
         Err(error) => {
@@ -150,22 +150,4 @@ async fn write(
         disk.sync_dir(directory).await.map_err(Fault::disk("sync", directory))?;
     }
     Ok((digest, logs.len(), snaps))
-}
-
-/// The rename that makes it a directory of etcd's, and everything above it made durable.
-async fn appear(disk: &RealDisk, staged: &Path, output: &Path) -> Result<(), Fault> {
-    disk.rename(staged, &output.join("member")).await.map_err(Fault::disk("rename", staged))?;
-    let absolute = std::path::absolute(output).map_err(Fault::disk("look for", output))?;
-    for directory in absolute.ancestors() {
-        match disk.sync_dir(directory).await {
-            // What we may not open, we have not made.
-            Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {}
-            done => done.map_err(Fault::disk("sync", directory))?,
-        }
-    }
-    Ok(())
-}
-
-fn refused(path: &Path, cause: String) -> ToolError {
-    ToolError::Refused { path: PathBuf::from(path), cause }
 }

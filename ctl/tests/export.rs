@@ -1,35 +1,20 @@
 //! A member's directory as etcd's: what is in it, when there is none, and that it can be imported again.
 #![allow(clippy::unwrap_used)]
 
-use std::collections::BTreeMap;
+mod common;
+
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use detcd_ctl::export::{Exported, export};
+use detcd_ctl::now;
 use detcd_ctl::status::{Format, status};
-use detcd_ctl::{database, now};
 use detcd_io::boot::inspect::MemberPaths;
-use detcd_io::disk::RealDisk;
 use detcd_io::store::backend::{Backend as _, RawRow};
 use detcd_io::store::buckets::Bucket;
 use detcd_io::store::lmdb::Lmdb;
 
-type Rows = BTreeMap<(Vec<u8>, Vec<u8>), Vec<u8>>;
-
-fn golden(path: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/golden").join(path)
-}
-
-/// All rows of a database file, by table and key.
-fn rows(path: &Path) -> Rows {
-    let mut rows = Rows::new();
-    now(database::read(&RealDisk::default(), path, &mut |table, key, value| {
-        rows.insert((table.to_vec(), key.to_vec()), value.to_vec());
-        Ok(())
-    }))
-    .unwrap();
-    rows
-}
+use crate::common::{golden, rows};
 
 /// A stopped member's directory with the rows of a database that etcd wrote, and its log.
 fn member(root: &Path) -> MemberPaths {

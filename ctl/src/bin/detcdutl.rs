@@ -6,6 +6,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use detcd_ctl::export::export;
+use detcd_ctl::restore::arguments::RestoreArguments;
 use detcd_ctl::status::{Format, status};
 use detcd_ctl::{ToolError, now};
 use detcd_io::boot::inspect::MemberPaths;
@@ -44,6 +45,8 @@ enum Verb {
 
 #[derive(Debug, Subcommand)]
 enum Snapshot {
+    /// Makes the data directory of one member of a new cluster from a backup. detcd and etcd both start on it.
+    Restore(RestoreArguments),
     /// What a database file holds: hash, revision, keys, size, version.
     Status {
         /// The file.
@@ -64,6 +67,12 @@ fn main() -> ExitCode {
             return if is_asked_for { ExitCode::SUCCESS } else { ExitCode::from(BAD_ARGUMENTS) };
         }
     };
+    if let Verb::Snapshot(Snapshot::Restore(restore)) = &arguments.verb
+        && let Some(conflict) = restore.conflict()
+    {
+        eprintln!("Error: {conflict}");
+        return ExitCode::from(BAD_ARGUMENTS);
+    }
     match carry_out(arguments) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -89,6 +98,13 @@ fn carry_out(arguments: Arguments) -> Result<(), ToolError> {
             );
         }
         Verb::Snapshot(Snapshot::Status { file, write_out }) => print!("{}", now(status(&file))?.text(write_out)),
+        Verb::Snapshot(Snapshot::Restore(arguments)) => {
+            let restore = arguments.into_restore()?;
+            let (revision, member, cluster) = (restore.run()?, restore.cluster.member, restore.cluster.cluster.0);
+            let directory = restore.places.data_dir.display();
+            // etcdutl has nothing on stdout either.
+            eprintln!("restored revision {revision} to {directory}: member {member} of cluster {cluster:x}");
+        }
         Verb::Version => {
             println!("detcdutl version: {}\nAPI version: 3.7", env!("CARGO_PKG_VERSION"));
         }

@@ -133,7 +133,8 @@ where
     settle(disk, &start.places.member()).await?;
     settle(disk, wal_parent).await?;
     match &plan {
-        Plan::Create(create) => found_log(disk, options.clone(), create).await?,
+        // Dropped at once, to be opened like any other log: one way in.
+        Plan::Create(create) => drop(found_log(disk, options.clone(), create).await?),
         Plan::Import(how) => import(disk, start, *how, &open).await?,
         Plan::Restart(_) => {}
     }
@@ -216,7 +217,10 @@ async fn take<D: Disk>(disk: &D, start: &Start) -> Result<(DataDirLock<D::File>,
 }
 
 /// Makes the log of a new cluster, with its founders as committed entries of term 1.
-async fn found_log<D: Disk>(disk: &D, options: Options, create: &Create) -> Result<(), BootError> {
+///
+/// # Errors
+/// There is a log already, or the disk failed.
+pub async fn found_log<D: Disk>(disk: &D, options: Options, create: &Create) -> Result<Wal<D>, WalError> {
     let entries: Vec<Entry> = create
         .entries()
         .into_iter()
@@ -236,9 +240,7 @@ async fn found_log<D: Disk>(disk: &D, options: Options, create: &Create) -> Resu
     let hard_state = (!entries.is_empty()).then_some(HardState { term: Term(1), vote: None, commit });
     let metadata = Metadata { member: create.member, cluster: create.cluster.0 };
     let founding = Write { snapshot: None, entries, hard_state, sync: Sync::Required };
-    // Dropped at once, to be opened like any other log: one way in.
-    drop(Wal::create(disk.clone(), options, metadata, &founding).await?);
-    Ok(())
+    Wal::create(disk.clone(), options, metadata, &founding).await
 }
 
 /// What the store has applied must be an entry of this very log: its index and its term.

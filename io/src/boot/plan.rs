@@ -189,7 +189,10 @@ fn on_member(member: &MemberDir, asked: &StartOptions, notices: &mut Vec<StartWa
 }
 
 /// Founds a cluster, after the checks that etcd makes, in its order.
-fn create(asked: &StartOptions) -> Result<Plan, StartRefusal> {
+///
+/// # Errors
+/// The first of them that fails.
+pub fn create(asked: &StartOptions) -> Result<Plan, StartRefusal> {
     let members = parse_members(&asked.initial_cluster)?;
     if !members.contains_key(&asked.name) {
         return Err(StartRefusal::NoLocalName { name: asked.name.clone() });

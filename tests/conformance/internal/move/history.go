@@ -15,6 +15,8 @@ import (
 	"go.etcd.io/bbolt"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/etcdutl/v3/snapshot"
+	"go.uber.org/zap"
 
 	"detcd.io/conformance/internal/files"
 	"detcd.io/conformance/internal/process"
@@ -65,6 +67,10 @@ var histories = []history{
 		write: all(plain, leases), end: steps(restore()), golden: true},
 	{name: "restored-bumped", why: "the same with its revision raised",
 		write: plain, end: steps(restore("--bump-revision", "1000", "--mark-compacted")), golden: true},
+	{name: "restored-by-detcdutl", why: "with users and leases, made by detcdutl snapshot restore",
+		write: all(plain, leases, users, guard), end: steps(restoreByBoth()), hasUsers: true, guarded: true},
+	{name: "bumped-by-detcdutl", why: "made by detcdutl snapshot restore with its revision raised",
+		write: plain, end: steps(restoreByBoth("--bump-revision", "1000", "--mark-compacted"))},
 	{name: "version-3.6", why: "with the storage version of 3.6", write: plain, end: steps(stop, migrate("3.6")), golden: true},
 	{name: "cluster-3.6", why: "of a cluster of 3.6: its version is raised after the start",
 		write: plain, end: steps(stop, migrate("3.6"), olderCluster), golden: true},
@@ -298,8 +304,7 @@ func restore(flags ...string) func(context.Context, *maker) error {
 		if err != nil {
 			return err
 		}
-		saved := filepath.Join(filepath.Dir(m.member.DataDir()), "saved.db")
-		file, err := os.Create(saved)
+		file, err := os.Create(m.saved())
 		if err != nil {
 			return err
 		}
@@ -307,10 +312,37 @@ func restore(flags ...string) func(context.Context, *maker) error {
 		if err := errors.Join(err, file.Close(), stream.Close(), stop(ctx, m), os.RemoveAll(m.member.DataDir())); err != nil {
 			return err
 		}
-		return m.run(ctx, m.Etcdutl, append([]string{"snapshot", "restore", saved, "--data-dir", m.member.DataDir(),
-			"--name", process.MemberName, "--initial-cluster", process.MemberName + "=" + process.PeerURL,
-			"--initial-cluster-token", process.ClusterToken, "--initial-advertise-peer-urls", process.PeerURL}, flags...)...)
+		return m.restoreBy(ctx, m.Etcdutl, flags)
 	}
+}
+
+// restoreByBoth leaves what detcdutl makes of a backup. Its rows must be those that etcdutl makes.
+func restoreByBoth(flags ...string) func(context.Context, *maker) error {
+	return func(ctx context.Context, m *maker) error {
+		status := func() (snapshot.Status, error) {
+			return snapshot.NewV3(zap.NewNop()).Status(filepath.Join(m.member.DataDir(), "member", "snap", "db"))
+		}
+		if err := restore(flags...)(ctx, m); err != nil {
+			return err
+		}
+		theirs, err := status()
+		if err := errors.Join(err, os.RemoveAll(m.member.DataDir()), m.restoreBy(ctx, m.Detcdutl, flags)); err != nil {
+			return err
+		}
+		ours, err := status()
+		if err == nil && ours.Hash != theirs.Hash {
+			err = fmt.Errorf("etcdutl restores %+v, detcdutl %+v", theirs, ours)
+		}
+		return err
+	}
+}
+
+func (m *maker) saved() string { return filepath.Join(filepath.Dir(m.member.DataDir()), "saved.db") }
+
+func (m *maker) restoreBy(ctx context.Context, tool string, flags []string) error {
+	return m.run(ctx, tool, append([]string{"snapshot", "restore", m.saved(), "--data-dir", m.member.DataDir(),
+		"--name", process.MemberName, "--initial-cluster", process.MemberName + "=" + process.PeerURL,
+		"--initial-cluster-token", process.ClusterToken, "--initial-advertise-peer-urls", process.PeerURL}, flags...)...)
 }
 
 func (c *Config) run(ctx context.Context, program string, args ...string) error {

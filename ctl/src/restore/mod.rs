@@ -1,0 +1,133 @@
+//! A backup as the data directory of one founder of a new cluster, in etcd's formats: detcd and etcd both start on it.
+//!
+//! Everything is written under another name and appears by a rename, so that a kill leaves all or nothing that counts.
+//!
+//! Reading order: [`arguments`], this file, `checksum` (whether the backup is whole), `rewrite` (its rows for the new cluster).
+
+pub mod arguments;
+mod checksum;
+mod rewrite;
+
+use std::fs::{File, TryLockError};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use detcd_core::ids::{Index, Term};
+use detcd_core::membership::Membership;
+use detcd_core::raft::LogPosition;
+use detcd_io::boot::execute::found_log;
+use detcd_io::boot::inspect::MemberPaths;
+use detcd_io::boot::plan::Create;
+use detcd_io::codec::member;
+use detcd_io::disk::{Disk as _, RealDisk};
+use detcd_io::fault::Fault;
+use detcd_io::snap::{self, Snapshot};
+use detcd_io::wal::{self, SnapshotRecord};
+use detcd_proto::raftpb::ConfState;
+
+use crate::{ToolError, appear, now, refused};
+
+/// Behind the name of a directory that is not finished.
+const STAGED: &str = "restoring";
+
+/// What to restore, and as whom.
+#[derive(Clone, Debug)]
+pub struct Restore {
+    /// The backup.
+    pub file: PathBuf,
+    /// Where the member is to be.
+    pub places: MemberPaths,
+    /// The member and its cluster.
+    pub cluster: Create,
+    /// Whether a file without a checksum, or with a wrong one, is taken.
+    pub skips_hash_check: bool,
+    /// How far the revision jumps ahead, with all before it compacted; zero for not at all.
+    pub bump: i64,
+}
+
+impl Restore {
+    /// Restores, and answers the revision of the newest row.
+    ///
+    /// # Errors
+    /// [`ToolError`]; then there is no member in the directory.
+    pub fn run(&self) -> Result<i64, ToolError> {
+        let expected = checksum::expected(&self.file, self.skips_hash_check)?;
+        let absolute = |path: &Path| std::path::absolute(path).map_err(Fault::disk("find", path));
+        let (disk, member, wal_dir) =
+            (RealDisk::default(), absolute(&self.places.member())?, absolute(&self.places.wal_dir)?);
+        let is_apart = wal_dir != member.join("wal");
+        if is_apart && (wal_dir.starts_with(&member) || member.starts_with(&wal_dir)) {
+            return Err(refused(
+                &wal_dir,
+                "the log needs a directory of its own: name another one, or leave --wal-dir out".to_owned(),
+            ));
+        }
+        let staged = member.with_added_extension(STAGED);
+        let log = if is_apart { wal_dir.with_added_extension(STAGED) } else { staged.join("wal") };
+        let _claim = now(self.claim(&disk))?;
+        let clear = || [&log, &staged].into_iter().try_for_each(|path| remove(&disk, path));
+        clear()?;
+        let written = std::thread::scope(|scope| {
+            // Both read the whole file, and take about as long.
+            let checking = expected.map(|expected| scope.spawn(move || expected.check(&self.file)));
+            let written = now(self.write(&disk, &staged, &log));
+            checking.map_or(Ok(()), |checking| checking.join().expect("hashing does not panic")).and(written)
+        });
+        let restored = written.and_then(|revision| {
+            // The log first: without its store no member starts on it, while etcd would found a cluster on a store without one.
+            if is_apart {
+                now(appear(&disk, &log, &wal_dir))?;
+            }
+            now(appear(&disk, &staged, &member))?;
+            Ok(revision)
+        });
+        // The first failure is what counts.
+        restored.inspect_err(|_| drop(clear()))
+    }
+
+    /// Takes the data directory, unless it or the log's has anything that could be lost.
+    async fn claim(&self, disk: &RealDisk) -> Result<File, ToolError> {
+        let MemberPaths { data_dir, wal_dir } = &self.places;
+        disk.create_dir_all(data_dir).await.map_err(Fault::disk("create", data_dir))?;
+        let claim = File::open(data_dir).map_err(Fault::disk("open", data_dir))?;
+        claim.try_lock().map_err(|error| match error {
+            TryLockError::WouldBlock => Fault::Locked { path: data_dir.clone() },
+            TryLockError::Error(error) => Fault::disk("lock", data_dir)(error),
+        })?;
+        let names = disk.list(data_dir).await.map_err(Fault::disk("list", data_dir))?;
+        let is_nothing = |name: &Path| name == "lost+found" || name.extension().is_some_and(|end| end == STAGED);
+        if !names.iter().all(|name| is_nothing(name.as_ref())) {
+            return Err(refused(data_dir, "data-dir not empty: move it away, or name another one".to_owned()));
+        }
+        if wal_dir.try_exists().map_err(Fault::disk("look for", wal_dir))? {
+            return Err(refused(wal_dir, "wal-dir exists: move it away, or name another one".to_owned()));
+        }
+        Ok(claim)
+    }
+
+    /// Writes store, `.snap` file and log of a member that has applied the entries of all founders.
+    async fn write(&self, disk: &RealDisk, staged: &Path, log: &Path) -> Result<i64, ToolError> {
+        let (snap_dir, founders) = (staged.join("snap"), &self.cluster.founders);
+        disk.create_dir_all(&snap_dir).await.map_err(Fault::disk("create", &snap_dir))?;
+        let mark = LogPosition { term: Term(1), index: Index(founders.len() as u64) };
+        let revision = rewrite::database(disk, self, mark, &snap_dir.join("db")).await?;
+        let conf_state =
+            ConfState { voters: founders.iter().map(|founder| founder.id.0).collect(), ..ConfState::default() };
+        let members = founders.iter().map(|founder| member::decode(&founder.context()).expect("it was just encoded"));
+        let membership = Membership::restore(members, [], None).expect("founders differ from each other");
+        let data = snap::membership::json(&membership).into();
+        snap::save(disk, &snap_dir, &Snapshot { mark, conf_state: conf_state.clone(), data }).await?;
+        let mut wal = found_log(disk, wal::Options::new(log), &self.cluster).await?;
+        wal.save_mark(&SnapshotRecord { mark, conf_state: Some(conf_state) }).await?;
+        wal.close().await?;
+        disk.sync_dir(staged).await.map_err(Fault::disk("sync", staged))?;
+        Ok(revision)
+    }
+}
+
+fn remove(disk: &RealDisk, path: &Path) -> Result<(), Fault> {
+    match now(disk.remove_dir_all(path)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        removed => removed.map_err(Fault::disk("remove", path)),
+    }
+}

@@ -1,0 +1,24 @@
+//! Databases that etcd wrote, and their rows.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use detcd_ctl::{database, now};
+use detcd_io::disk::RealDisk;
+
+type Rows = BTreeMap<(Vec<u8>, Vec<u8>), Vec<u8>>;
+
+pub(crate) fn golden(path: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/golden").join(path)
+}
+
+/// All rows of a database file, by table and key.
+pub(crate) fn rows(path: &Path) -> Rows {
+    let mut rows = Rows::new();
+    now(database::read(&RealDisk::default(), path, &mut |table, key, value| {
+        rows.insert((table.to_vec(), key.to_vec()), value.to_vec());
+        Ok(())
+    }))
+    .unwrap();
+    rows
+}

@@ -1,0 +1,91 @@
+//! `detcdutl snapshot restore`: what it keeps, what it refuses, and what it leaves behind. `make conformance` compares with etcdutl, and starts members.
+#![allow(clippy::unwrap_used)]
+
+mod common;
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use sha2::{Digest as _, Sha256};
+
+use crate::common::{golden, rows};
+
+/// Restores the file `backup` to `d`. Answers the exit code and what was said.
+fn restore(root: &Path, backup: &[u8], flags: &str) -> (i32, String) {
+    fs::write(root.join("backup"), backup).unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_detcdutl"));
+    command.current_dir(root).args(["snapshot", "restore", "backup", "--data-dir=d"]).args(flags.split_whitespace());
+    let output = command.output().unwrap();
+    (output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap())
+}
+
+fn saved(directory: &str) -> Vec<u8> {
+    let database = fs::read(golden(directory).join("member/snap/db")).unwrap();
+    [&database[..], &Sha256::digest(&database)].concat()
+}
+
+fn names(directory: &Path) -> Vec<String> {
+    let entries = fs::read_dir(directory).into_iter().flatten();
+    let mut names: Vec<_> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+    names.sort();
+    names
+}
+
+#[test]
+fn backups_of_all_versions_keep_everything_but_their_members() {
+    for source in ["etcd/auth-of-3.5", "etcd/auth-of-3.6", "etcd/auth", "etcd/learner", "detcd/format-1-snapshot"] {
+        let root = tempfile::tempdir().unwrap();
+        let (code, said) = restore(root.path(), &saved(source), "");
+        assert_eq!(code, 0, "{source}: {said}");
+        let mut expected = rows(&golden(source).join("member/snap/db"));
+        expected.retain(|(table, _), _| !table.starts_with(b"members"));
+        let member = r#"{"id":10276657743932975437,"peerURLs":["http://localhost:2380"],"name":"default"}"#;
+        expected.insert(("members".into(), "8e9e05c52164694d".into()), member.into());
+        for key in ["consistent_index", "term"] {
+            expected.insert(("meta".into(), key.into()), 1_u64.to_be_bytes().into());
+        }
+        assert_eq!(rows(&root.path().join("d/member/snap/db")), expected, "{source}");
+    }
+}
+
+#[test]
+fn what_is_refused_is_told_by_its_cause_and_leaves_nothing() {
+    let whole = saved("etcd/auth");
+    let mut flipped = whole.clone();
+    flipped[whole.len() / 2] ^= 1;
+    let own_store = fs::read(golden("detcd/format-1-stopped/member/lmdb/data.mdb")).unwrap();
+    for (backup, flags, expected, cause) in [
+        (&flipped[..], "--wal-dir=w", 1, "expected sha256"),
+        (&whole[..whole.len() - 32], "--skip-hash-check=false", 1, "snapshot missing hash"),
+        (&whole[..12_000], "--skip-hash-check", 1, "backup"),
+        (b"\x1f\x8b\x08", "", 1, "gunzip"),
+        (&own_store, "", 1, "detcdutl export"),
+        (&whole, "--initial-cluster=a=http://localhost:2380", 1, "couldn't find local name"),
+        (&whole, "--wal-dir=d", 1, "a directory of its own"),
+        (&whole, "--wal-dir=backup", 1, "wal-dir exists"),
+        (&whole, "--bump-revision=5", 128, "need each other"),
+        (&whole, "--mark-compacted", 128, "need each other"),
+    ] {
+        let root = tempfile::tempdir().unwrap();
+        let (code, said) = restore(root.path(), backup, flags);
+        assert!(code == expected && said.contains(cause), "{flags}: {code}, {said}");
+        // It goes only if it is empty.
+        let _ = fs::remove_dir(root.path().join("d"));
+        assert_eq!(names(root.path()), ["backup"], "{flags}");
+    }
+}
+
+#[test]
+fn what_a_kill_left_is_replaced_and_a_member_never() {
+    let (root, backup) = (tempfile::tempdir().unwrap(), saved("etcd/auth"));
+    for left in ["d/member.restoring/snap/db", "d/lost+found", "w.restoring/half"] {
+        fs::create_dir_all(root.path().join(left)).unwrap();
+    }
+    assert_eq!(restore(root.path(), &backup, "--wal-dir=w/").0, 0);
+    assert_eq!(names(&root.path().join("d")), ["lost+found", "member"]);
+    assert_eq!(names(&root.path().join("w")), ["0000000000000000-0000000000000000.wal"]);
+    let (code, said) = restore(root.path(), &backup, "");
+    assert!(code == 1 && said.contains("data-dir not empty"), "{said}");
+    assert_eq!(names(&root.path().join("d/member")), ["snap"]);
+}
