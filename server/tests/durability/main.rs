@@ -150,11 +150,10 @@ async fn a_full_queue_is_an_answer() {
     let world = World::new();
     let mut life = world.assemble().await;
     let waiting: Vec<_> = (0..limits::ASKS_MAX).map(|number| life.put(value(number))).collect();
-    tokio::task::yield_now().await;
     let modest = life.put("it waits for room");
     let mut busy = Request::new(pb::PutRequest { key: "one too many".into(), ..Default::default() });
     busy.extensions_mut().insert(BusyConnection);
-    tokio::task::yield_now().await;
+    settle().await;
     let status = KvService::new(life.member.clone()).put(busy).await.expect_err("the queue is full");
     assert_eq!((status.code(), status.message()), (Code::Unknown, "etcdserver: too many requests"));
     assert!(!waiting.iter().any(|put| put.is_finished()));
