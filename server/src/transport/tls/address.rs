@@ -6,12 +6,12 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use detcd_server::tls::files::parsed;
+use detcd_server::tls::verify::is_for;
 use rustls::pki_types::CertificateDer;
 use tokio::time::Instant;
 use x509_parser::extensions::GeneralName;
 
-use super::files::parsed;
-use super::verify::is_for;
 use crate::transport::resolver::Names;
 
 /// For all names together; the handshake ends soon after.

@@ -7,10 +7,10 @@ use std::sync::{Mutex, PoisonError};
 
 use detcd_io::stats::add;
 use detcd_server::log::repeats::Repeats;
+use detcd_server::tls::verify::NotAllowed;
 use rustls::{CertificateError, Error};
 
 use super::address::Elsewhere;
-use super::verify::NotAllowed;
 
 /// Addresses with a cause that the log tells in a while.
 const TOLD_MAX: usize = 256;

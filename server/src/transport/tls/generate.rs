@@ -9,9 +9,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use detcd_server::config::tls::KeyFiles;
+use detcd_server::tls::files::{self, Unusable};
 use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose};
-
-use super::files::{self, Unusable};
 
 /// Certificate and key in a directory, by etcd's names.
 pub(super) fn files_in(directory: &Path) -> KeyFiles {

@@ -2,17 +2,14 @@
 //!
 //! Invariants: every handshake is judged by what the files say at that moment; none of them takes longer than [`HANDSHAKE_PATIENCE`]; and none is resumed, so that nobody comes in by a certificate that was revoked since.
 //!
-//! Reading order: this file, [`reload`] (files that change), [`files`] (what is in them), [`verify`] (whose certificates are taken), [`address`] (from where), [`failures`] (for those who watch), [`crypto`], [`generate`].
+//! Reading order: this file, [`reload`] (files that change), the library's `tls` (what is in them, and whose certificates are taken), [`address`] (from where), [`failures`] (for those who watch), [`generate`].
 
 mod address;
-mod crypto;
 mod failures;
-mod files;
 mod generate;
 mod reload;
 #[cfg(test)]
 mod tests;
-mod verify;
 
 use std::fmt;
 use std::io;
@@ -22,6 +19,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use detcd_server::config::tls::{self as asked, Certificate, KeyFiles, Protocol};
+use detcd_server::tls::crypto;
+use detcd_server::tls::files;
+pub(crate) use detcd_server::tls::files::{CertificateEnd, Unusable};
+use detcd_server::tls::verify::{self, Verifier};
 use rustls::pki_types::ServerName;
 use rustls::server::NoServerSessionStorage;
 use rustls::sign::SingleCertAndKey;
@@ -31,9 +32,7 @@ use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 pub(crate) use self::failures::Failures;
-pub(crate) use self::files::{CertificateEnd, Unusable};
 use self::reload::FromFiles;
-use self::verify::Verifier;
 use super::resolver::Names;
 
 /// For a handshake, as in etcd.

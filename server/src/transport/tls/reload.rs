@@ -10,10 +10,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use detcd_server::tls::files::Unusable;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
-
-use super::files::Unusable;
 
 /// How long a look at the files may take before the earlier ones are used.
 const PATIENCE: Duration = Duration::from_secs(1);

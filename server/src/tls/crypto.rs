@@ -5,7 +5,6 @@
 use std::fmt;
 use std::sync::Arc;
 
-use detcd_server::config::tls::Protocol;
 use p521::ecdsa::signature::hazmat::PrehashVerifier as _;
 use p521::ecdsa::signature::{Signer as _, Verifier as _};
 use p521::ecdsa::{Signature, VerifyingKey};
@@ -19,6 +18,8 @@ use rustls::sign::{Signer, SigningKey, public_key_to_spki};
 use rustls::{Error, SignatureAlgorithm, SignatureScheme, SupportedCipherSuite, SupportedProtocolVersion, version};
 use sha2::{Digest as _, Sha384};
 use webpki::ring as algorithms;
+
+use crate::config::tls::Protocol;
 
 /// Ciphers in the order in which they are wanted: processors have AES built in.
 const CIPHER_SUITES: &[SupportedCipherSuite] = &[
@@ -69,7 +70,7 @@ pub(super) static SIGNATURES: WebPkiSupportedAlgorithms = WebPkiSupportedAlgorit
 };
 
 /// What TLS is made of, as far as it was asked for.
-pub(super) fn provider(protocol: &Protocol) -> Arc<CryptoProvider> {
+pub fn provider(protocol: &Protocol) -> Arc<CryptoProvider> {
     let is_asked = |suite: &&SupportedCipherSuite| match (&protocol.cipher_suites, suite.tls13()) {
         (Some(asked), None) => asked.iter().any(|name| Some(*name) == suite.suite().as_str()),
         (None, _) | (_, Some(_)) => true,
@@ -84,7 +85,7 @@ pub(super) fn provider(protocol: &Protocol) -> Arc<CryptoProvider> {
 }
 
 /// The versions that were asked for.
-pub(super) fn versions(protocol: &Protocol) -> Vec<&'static SupportedProtocolVersion> {
+pub fn versions(protocol: &Protocol) -> Vec<&'static SupportedProtocolVersion> {
     // Ciphers of which none is left leave TLS 1.2 out.
     let has_suites = protocol.cipher_suites.as_ref().is_none_or(|asked| !asked.is_empty());
     let tls12 = (protocol.has_tls12 && has_suites).then_some(&version::TLS12);

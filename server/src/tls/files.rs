@@ -8,30 +8,30 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use detcd_server::config::tls::KeyFiles;
 use rustls::pki_types::pem::{self, PemObject as _, SectionKind};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::sign::{CertifiedKey, SigningKey};
 use x509_parser::prelude::{ASN1Time, CertificateRevocationList, FromDer as _, X509Certificate};
 
 use super::crypto;
+use crate::config::tls::KeyFiles;
 
 /// A file that cannot be used.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("{}: {cause}", path.display())]
-pub(crate) struct Unusable {
+pub struct Unusable {
     path: PathBuf,
     cause: String,
     /// What to do about it.
-    pub(crate) hint: String,
+    pub hint: String,
 }
 
 impl Unusable {
-    pub(super) fn new(path: &Path, cause: impl Into<String>, hint: impl Into<String>) -> Self {
+    pub fn new(path: &Path, cause: impl Into<String>, hint: impl Into<String>) -> Self {
         Self { path: path.to_owned(), cause: cause.into(), hint: hint.into() }
     }
 
-    pub(super) fn system(path: &Path, error: &io::Error) -> Self {
+    pub fn system(path: &Path, error: &io::Error) -> Self {
         let hint = match error.kind() {
             io::ErrorKind::NotFound => "check the path; a relative one begins where the process was started",
             io::ErrorKind::PermissionDenied => "let the user of this process read it (chown, chmod)",
@@ -45,19 +45,19 @@ impl Unusable {
 
 /// When a certificate ends.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub(crate) struct CertificateEnd {
-    pub(crate) file: String,
-    pub(crate) subject: String,
-    pub(crate) serial: String,
+pub struct CertificateEnd {
+    pub file: String,
+    pub subject: String,
+    pub serial: String,
     /// Seconds since 1970.
-    pub(crate) at: i64,
+    pub at: i64,
 }
 
 /// A certificate with its key, and how long it lasts.
 #[derive(Debug)]
-pub(super) struct Identity {
-    pub(super) certified: Arc<CertifiedKey>,
-    pub(super) ends: Vec<CertificateEnd>,
+pub struct Identity {
+    pub certified: Arc<CertifiedKey>,
+    pub ends: Vec<CertificateEnd>,
 }
 
 /// The text of a file without what editors add. Comments may be in any encoding.
@@ -146,8 +146,8 @@ pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
     Ok(certificates)
 }
 
-/// A certificate that [`certificates`] has read, or that a handshake has taken.
-pub(super) fn parsed<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
+/// A certificate that was read from a file, or that a handshake has taken.
+pub fn parsed<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
     X509Certificate::from_der(certificate).ok().map(|(_, parsed)| parsed)
 }
 
@@ -183,7 +183,7 @@ fn key(path: &Path) -> Result<Arc<dyn SigningKey>, Unusable> {
 }
 
 /// Reads a certificate and its key. They may stand in one file.
-pub(super) fn identity(files: &KeyFiles) -> Result<Identity, Unusable> {
+pub fn identity(files: &KeyFiles) -> Result<Identity, Unusable> {
     let chain = certificates(&files.certificate)?;
     let key = key(&files.key)?;
     let public = key.public_key();

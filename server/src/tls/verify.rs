@@ -5,7 +5,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use detcd_server::config::tls::{Allowed, PortTls};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, TrustAnchor, UnixTime};
@@ -15,10 +14,11 @@ use webpki::{EndEntityCert, KeyUsage, VerifiedPath, anchor_from_trusted_cert};
 
 use super::crypto::SIGNATURES;
 use super::files::{CertificateEnd, Unusable, certificates, ends, parsed, revoked, serial};
+use crate::config::tls::{Allowed, PortTls};
 
 /// Verifies certificates of those who connect, and of those to whom this member connects.
 #[derive(Debug)]
-pub(super) struct Verifier {
+pub struct Verifier {
     /// Nobody's certificate can be verified, since members make their own.
     takes_any: bool,
     authorities: Vec<Authority>,
@@ -39,7 +39,7 @@ struct Authority {
 /// A certificate without an allowed name.
 #[derive(Debug, thiserror::Error)]
 #[error("it has none of the names that are allowed")]
-pub(super) struct NotAllowed;
+pub struct NotAllowed;
 
 /// What a certificate is shown for.
 #[derive(Clone, Copy)]
@@ -50,7 +50,7 @@ enum Usage {
 
 impl Verifier {
     /// Takes any certificate.
-    pub(super) fn of_anybody() -> Self {
+    pub fn of_anybody() -> Self {
         Self {
             takes_any: true,
             authorities: Vec::new(),
@@ -61,7 +61,7 @@ impl Verifier {
     }
 
     /// Takes what the port's flags say, and tells when the authorities' certificates end.
-    pub(super) fn new(asked: &PortTls) -> Result<(Self, Vec<CertificateEnd>), Unusable> {
+    pub fn new(asked: &PortTls) -> Result<(Self, Vec<CertificateEnd>), Unusable> {
         let (trusted, ends) = match &asked.trusted {
             Some(path) => {
                 let trusted = certificates(path)?;
@@ -175,13 +175,13 @@ impl Authority {
 }
 
 /// The common name of a certificate's subject: the last, as in Go, if there are several.
-pub(super) fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
+pub fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     let parsed = parsed(certificate)?;
     parsed.subject().iter_common_name().last()?.as_str().ok().map(str::to_owned)
 }
 
 /// Whether a certificate is one for this host: a name or an address.
-pub(super) fn is_for(certificate: &CertificateDer<'_>, host: &str) -> bool {
+pub fn is_for(certificate: &CertificateDer<'_>, host: &str) -> bool {
     let (Ok(certificate), Ok(name)) = (EndEntityCert::try_from(certificate), ServerName::try_from(host)) else {
         return false;
     };
