@@ -12,8 +12,9 @@ use std::{env, fs};
 
 use protox::prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
 
-const FILES: [&str; 21] = [
+const FILES: [&str; 22] = [
     "authpb/auth.proto",
+    "detcdpb/diagnostics.proto",
     "etcdserverpb/auth.proto",
     "etcdserverpb/cluster.proto",
     "etcdserverpb/etcdserver.proto",
@@ -59,8 +60,8 @@ fn main() -> Result<(), Box<dyn Error>> {
 /// The methods that clients call, and every message that these take or give, as `proto/src/schema.rs` has them.
 fn schema(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {
     let (mut methods, mut messages, mut waiting) = (String::new(), BTreeMap::new(), Vec::new());
-    // What the gRPC project defines has no JSON in etcd.
-    for service in pool.services().filter(|service| !service.package_name().starts_with("grpc.")) {
+    // What the gRPC project or detcd defines has no JSON in etcd.
+    for service in pool.services().filter(|service| !["grpc.health.v1", "detcdpb"].contains(&service.package_name())) {
         for method in service.methods() {
             let (input, output) = (method.input(), method.output());
             writeln!(
@@ -91,7 +92,7 @@ fn schema(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {
     }
     let messages: String = messages.into_values().collect();
     Ok(format!(
-        "/// Every method that clients call, health checks apart.\npub static METHODS: &[Method] = &[\n{methods}];\n{messages}"
+        "/// Every method of etcd that clients call, health checks apart.\npub static METHODS: &[Method] = &[\n{methods}];\n{messages}"
     ))
 }
 

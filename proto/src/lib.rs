@@ -1,6 +1,6 @@
 //! The wire: every message and service of etcd 3.7, generated from our own .proto files.
 //!
-//! One module per etcd package, named as on the wire. Nothing here decides anything; texts, checks and conversions live with their users.
+//! One module per etcd package, named as on the wire, and [`detcdpb`] for what only detcd has. Nothing here decides anything; texts, checks and conversions live with their users.
 //! All bytes fields are [`bytes::Bytes`]: a key is a slice of the buffer it arrived in. proto2 messages (the log's own) keep presence,
 //! because etcd writes explicit zeros and its files are compatible to the byte.
 
@@ -16,6 +16,9 @@
 mod generated {
     pub mod authpb {
         tonic::include_proto!("authpb");
+    }
+    pub mod detcdpb {
+        tonic::include_proto!("detcdpb");
     }
     pub mod etcdserverpb {
         tonic::include_proto!("etcdserverpb");

@@ -17,8 +17,8 @@ fn table(text: &str, columns: usize) -> BTreeSet<Vec<String>> {
     text.lines().skip(1).map(|line| line.split('\t').take(columns).map(str::to_owned).collect()).collect()
 }
 
-fn is_ours(package: &str) -> bool {
-    !package.starts_with("google.")
+fn is_etcds(package: &str) -> bool {
+    !package.starts_with("google.") && package != "detcdpb"
 }
 
 fn type_name(field: &FieldDescriptor) -> String {
@@ -58,7 +58,7 @@ fn every_field_is_as_in_the_reference() {
     let golden: BTreeSet<_> =
         table(include_str!("reference.tsv"), 7).into_iter().filter(|row| !row[2].is_empty()).collect();
     let mut seen = BTreeSet::new();
-    for message in pool().all_messages().filter(|message| is_ours(message.package_name()) && !message.is_map_entry()) {
+    for message in pool().all_messages().filter(|message| is_etcds(message.package_name()) && !message.is_map_entry()) {
         for field in message.fields() {
             seen.insert(field_row(&message, &field));
         }
@@ -73,7 +73,7 @@ fn every_enum_value_is_as_in_the_reference() {
     let golden: BTreeSet<_> =
         table(include_str!("enums.tsv"), 4).into_iter().filter(|row| !row[2].is_empty()).collect();
     let mut seen = BTreeSet::new();
-    for kind in pool().all_enums().filter(|kind| is_ours(kind.package_name())) {
+    for kind in pool().all_enums().filter(|kind| is_etcds(kind.package_name())) {
         let package = kind.package_name().to_owned();
         let local = kind.full_name().strip_prefix(&package).unwrap().trim_start_matches('.').to_owned();
         for value in kind.values() {
@@ -96,7 +96,7 @@ fn kind(method: &MethodDescriptor) -> &'static str {
 fn every_method_is_as_in_the_reference() {
     let golden = table(include_str!("methods.tsv"), 4);
     let mut seen = BTreeSet::new();
-    for service in pool().services() {
+    for service in pool().services().filter(|service| is_etcds(service.package_name())) {
         for method in service.methods() {
             seen.insert(vec![
                 format!("/{}/{}", service.full_name(), method.name()),

@@ -272,6 +272,8 @@ pub enum Request {
 pub struct Outcome {
     /// What to log once there is a log.
     pub lines: Vec<Line>,
+    /// The flags that were set for a start, without secrets.
+    pub settings: Vec<String>,
     /// What to do, or why nothing is done.
     pub result: Result<Request, Refused>,
 }

@@ -6,6 +6,7 @@
 
 mod output;
 mod queue;
+mod recent;
 pub mod repeats;
 mod rotate;
 
@@ -23,6 +24,7 @@ use tracing_subscriber::layer::{Context, Layer};
 
 pub use output::{OpenFault, Output, open};
 pub use queue::LineQueue;
+use recent::RecentLines;
 pub use rotate::Rotation;
 
 /// How much a line matters. Ordered: later ones matter more.
@@ -76,6 +78,7 @@ struct Sink {
     output: Box<dyn Write + Send>,
     /// Lines that it refused since the last one that it took.
     lost: u64,
+    recent: RecentLines,
 }
 
 impl Severity {
@@ -137,7 +140,11 @@ impl Log {
     /// A log of these lines to this sink.
     #[must_use]
     pub fn new(threshold: Severity, format: Format, sink: Box<dyn Write + Send>) -> Self {
-        Self { threshold, format, sink: Arc::new(Mutex::new(Sink { output: sink, lost: 0 })) }
+        Self {
+            threshold,
+            format,
+            sink: Arc::new(Mutex::new(Sink { output: sink, lost: 0, recent: RecentLines::default() })),
+        }
     }
 
     /// Writes one line, with the place of the caller.
@@ -158,11 +165,18 @@ impl Log {
         };
         let mut text = render(line);
         let mut sink = self.sink.lock().unwrap_or_else(PoisonError::into_inner);
+        sink.recent.push(&text);
         if sink.lost > 0 {
             let lost = Line::new(Severity::Warn, "log lines were lost: the log's output did not take them");
             text.insert_str(0, &render(&lost.with("lines", sink.lost)));
         }
         sink.lost = if sink.output.write_all(text.as_bytes()).is_ok() { 0 } else { sink.lost + 1 };
+    }
+
+    /// The newest lines, whether their output took them or not.
+    #[must_use]
+    pub fn recent(&self) -> String {
+        self.sink.lock().unwrap_or_else(PoisonError::into_inner).recent.text()
     }
 
     /// Gives lines that still wait a last chance, before the process ends.

@@ -18,6 +18,7 @@ use detcd_io::boot::machine::go_arch;
 use detcd_server::config::{self, Config, Logging, Request};
 use detcd_server::flags::help;
 use detcd_server::flags::redact::redacted_args;
+use detcd_server::grpc::diagnostics::ProcessInfo;
 use detcd_server::life::Ended;
 use detcd_server::log::{Format, Line, LineQueue, Log, Severity};
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -40,7 +41,7 @@ fn main() -> ExitCode {
     match outcome.result {
         Ok(Request::Help) => print(&help::help(), help::usage()),
         Ok(Request::Version) => print(&help::version(go_arch(std::env::consts::ARCH)), ""),
-        Ok(Request::Start(config)) => start(&config, &told, &words, &outcome.lines),
+        Ok(Request::Start(config)) => start(&config, &told, &words, &outcome.lines, outcome.settings),
         Err(refused) => {
             let report = refused.report();
             if let Some(log) = open_log(&Logging::default()) {
@@ -76,13 +77,14 @@ fn open_log(logging: &Logging) -> Option<Log> {
     None
 }
 
-fn start(config: &Config, told: &Told, words: &[String], lines: &[Line]) -> ExitCode {
+fn start(config: &Config, told: &Told, words: &[String], lines: &[Line], settings: Vec<String>) -> ExitCode {
     let Some(log) = open_log(&config.logging) else { return ExitCode::FAILURE };
     let subscriber = tracing_subscriber::registry().with(log.clone());
     tracing::subscriber::set_global_default(subscriber).expect("nobody else sets the subscriber");
     lines.iter().for_each(|line| log.write(line));
     log.write(&Line::new(Severity::Info, "Running: ").with("args", redacted_args(words)));
-    let ended = lock_memory(config).and_then(|()| run(config, told, &log).map_err(|failure| failure.line()));
+    let info = ProcessInfo { settings, log: log.clone() };
+    let ended = lock_memory(config).and_then(|()| run(config, told, &info).map_err(|failure| failure.line()));
     match &ended {
         Ok(_) => log.write(&Line::new(Severity::Info, "closed etcd server")),
         Err(line) => log.write(line),

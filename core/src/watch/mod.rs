@@ -151,6 +151,17 @@ pub struct Created {
     pub compacted: Option<i64>,
 }
 
+/// Keys that somebody watches.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct WatchedRange {
+    /// Above zero, and larger for ranges that came later.
+    pub id: u64,
+    /// The keys.
+    pub range: KeyRange,
+    /// How many watch exactly these.
+    pub watchers: usize,
+}
+
 /// All watchers of a member.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct Watchers {
@@ -205,6 +216,11 @@ impl Watchers {
     #[must_use]
     pub const fn slow(&self) -> usize {
         self.slow
+    }
+
+    /// What is watched, behind the range with this id.
+    pub fn ranges_after(&self, id: u64) -> impl Iterator<Item = WatchedRange> {
+        self.registry.groups_from(id.saturating_add(1))
     }
 
     /// A new stream.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::interval::Intervals;
 use super::watcher::Watcher;
-use super::{StreamId, WatcherId};
+use super::{StreamId, WatchedRange, WatcherId};
 use crate::mvcc::key_range::{KeyRange, KeyRangeEnd};
 
 /// A group of watchers with the same span. Numbers are not used again.
@@ -79,6 +79,12 @@ impl Registry {
         let (first, last) = (WatcherId { stream, id: i64::MIN }, WatcherId { stream, id: i64::MAX });
         let ids: alloc::vec::Vec<WatcherId> = self.homes.range(first..=last).map(|(id, _)| *id).collect();
         ids.into_iter()
+    }
+
+    /// The groups from this number on, with their spans and sizes.
+    pub(super) fn groups_from(&self, first: GroupId) -> impl Iterator<Item = WatchedRange> {
+        let groups = self.groups.range(first..);
+        groups.map(|(id, group)| WatchedRange { id: *id, range: group.span.clone(), watchers: group.members.len() })
     }
 
     /// The watchers of a group.

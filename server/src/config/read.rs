@@ -16,9 +16,9 @@ use crate::log::{Line, Severity};
 
 /// Reads the configuration. `words` is the command line without the program's name, `open` reads a file.
 pub fn read(words: &[String], variables: &[(String, String)], open: impl Fn(&Path) -> io::Result<Vec<u8>>) -> Outcome {
-    let mut lines = Vec::new();
-    let result = request(words, variables, open, &mut lines);
-    Outcome { lines, result }
+    let (mut lines, mut settings) = (Vec::new(), Vec::new());
+    let result = request(words, variables, open, &mut lines, &mut settings);
+    Outcome { lines, settings, result }
 }
 
 fn request(
@@ -26,6 +26,7 @@ fn request(
     variables: &[(String, String)],
     open: impl Fn(&Path) -> io::Result<Vec<u8>>,
     lines: &mut Vec<Line>,
+    redacted: &mut Vec<String>,
 ) -> Result<Request, Refused> {
     let mut typed = Settings::default();
     match command_line::read(words, &mut typed)? {
@@ -49,6 +50,7 @@ fn request(
     validate(&settings, origin, lines)?;
     deprecations(&settings, lines);
     let config = build::build(&settings, open, lines)?;
+    *redacted = settings.redacted();
     Ok(Request::Start(Box::new(config)))
 }
 

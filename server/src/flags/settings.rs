@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use detcd_io::boot::url::Url;
 
+use super::redact;
 use super::table::{FLAGS, Flag, Kind, position};
 use super::value::{Value, defaults};
 
@@ -64,6 +65,13 @@ impl Settings {
     /// Each flag with its value.
     pub fn iter(&self) -> impl Iterator<Item = (&'static Flag, &Value)> {
         FLAGS.iter().zip(&self.values)
+    }
+
+    /// Each flag that somebody set, as `name=value`, without secrets.
+    #[must_use]
+    pub fn redacted(&self) -> Vec<String> {
+        let set = self.iter().filter(|(flag, _)| self.is_set(flag.name));
+        set.map(|(flag, value)| format!("{}={}", flag.name, redact::shown(flag.name, &value.text()))).collect()
     }
 
     /// Who set a flag.

@@ -32,6 +32,20 @@ pub enum Value {
 }
 
 impl Value {
+    /// As it could be typed.
+    pub(super) fn text(&self) -> String {
+        match self {
+            Self::Text(text) => text.clone(),
+            Self::Bool(on) => on.to_string(),
+            Self::Unsigned(number) => number.to_string(),
+            Self::Signed(number) => number.to_string(),
+            Self::Duration(nanos) => format_duration(*nanos),
+            Self::Urls(urls) => url::join(urls),
+            Self::Texts(texts) => texts.join(","),
+            Self::Gates(gates) => gates.iter().map(|(name, on)| format!("{name}={on}")).collect::<Vec<_>>().join(","),
+        }
+    }
+
     /// The default of a flag.
     #[must_use]
     pub fn default_of(flag: &Flag) -> Self {

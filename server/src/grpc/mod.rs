@@ -2,6 +2,7 @@
 
 pub mod auth;
 pub mod cluster;
+pub mod diagnostics;
 pub mod election;
 pub mod health;
 pub mod kv;

@@ -33,6 +33,7 @@ use detcd_server::compose::{Surroundings, assemble, lease_rules};
 use detcd_server::config::Config;
 use detcd_server::context::ServerContext;
 use detcd_server::corruption::at_start::Inconsistent;
+use detcd_server::grpc::diagnostics::ProcessInfo;
 use detcd_server::life::{self, Ended, Host, live};
 use detcd_server::log::{Line, Log, Severity};
 use nix::libc::c_int;
@@ -163,12 +164,12 @@ impl Counters {
 }
 
 /// Runs a member until a signal or a failure ends it: one life, or several if leaders send their store.
-pub(crate) fn run(config: &Config, told: &Told, log: &Log) -> Result<Ended<c_int>, Failure> {
+pub(crate) fn run(config: &Config, told: &Told, info: &ProcessInfo) -> Result<Ended<c_int>, Failure> {
     descriptors::raise_limit();
     times::configure(config.raft.timeouts);
     let mut config = config.clone();
     loop {
-        match (run_once(&config, told, log)?, told.by()) {
+        match (run_once(&config, told, info)?, told.by()) {
             (Ended::Installing, None) => tracing::info!("starting again"),
             (Ended::Installing, Some(signal)) => return Ok(Ended::Signal(signal)),
             (ended, _) => return Ok(ended),
@@ -180,7 +181,7 @@ pub(crate) fn run(config: &Config, told: &Told, log: &Log) -> Result<Ended<c_int
     }
 }
 
-fn run_once(config: &Config, told: &Told, log: &Log) -> Result<Ended<c_int>, Failure> {
+fn run_once(config: &Config, told: &Told, info: &ProcessInfo) -> Result<Ended<c_int>, Failure> {
     let began = Instant::now();
     let runtime = Workers::start().map_err(Failure::Process)?;
     let mut counters = Counters::load(config);
@@ -190,17 +191,17 @@ fn run_once(config: &Config, told: &Told, log: &Log) -> Result<Ended<c_int>, Fai
     allocator::let_huge_pages(false);
     let booted = runtime.block_on(start(config, &ports)).map_err(|error| {
         counters.change(|journal| journal.on_bootstrap_error(error.reason()));
-        log.write(&Line::new(Severity::Error, "bootstrap failed").with("error", error.to_string()));
+        info.log.write(&Line::new(Severity::Error, "bootstrap failed").with("error", error.to_string()));
         Failure::Boot(error)
     })?;
     if booted.notices.iter().any(|notice| matches!(notice, StartWarning::UnsupportedArch { .. })) {
         counters.change(StartCounters::on_unsupported_arch);
     }
-    tell_notices(&booted, log);
+    tell_notices(&booted, &info.log);
     allocator::give_back();
     allocator::let_huge_pages(true);
     let _living = told.living();
-    let (ended, threads) = runtime.block_on(live_on(config, told, booted, ports, (counters, began)))?;
+    let (ended, threads) = runtime.block_on(live_on(config, (told, info), booted, ports, (counters, began)))?;
     // With the services go the last who could ask for a copy, and with the copier the last who has the store open.
     drop(runtime);
     for thread in threads {
@@ -296,7 +297,7 @@ fn tell_notices(booted: &Booted<RealDisk, Lmdb>, log: &Log) {
 /// Puts the member together and lives its life. Answers with the threads that are left of it.
 async fn live_on(
     config: &Config,
-    told: &Told,
+    (told, info): (&Told, &ProcessInfo),
     booted: Booted<RealDisk, Lmdb>,
     ports: Ports,
     (counters, began): (Counters, Instant),
@@ -331,7 +332,7 @@ async fn live_on(
         began,
         metrics,
         threads: Vec::new(),
-        clients: Clients::Bound(clients),
+        clients: Clients::Bound(clients, info.clone()),
         closing_clients: watch::Sender::new(false),
         monitors: Some(monitors),
         peers: Some(peers),
@@ -361,7 +362,7 @@ struct Process<'a> {
 
 /// The sockets of clients.
 enum Clients {
-    Bound(Vec<ClientListener>),
+    Bound(Vec<ClientListener>, ProcessInfo),
     Served(Serving),
     Closed,
 }
@@ -384,9 +385,9 @@ impl Host<Lmdb> for Process<'_> {
     }
 
     fn serve(&mut self, member: &ServerContext<Lmdb>) {
-        if let Clients::Bound(sockets) = std::mem::replace(&mut self.clients, Clients::Closed) {
+        if let Clients::Bound(sockets, info) = std::mem::replace(&mut self.clients, Clients::Closed) {
             let closed = self.closing_clients.subscribe();
-            let serving = listeners::serve_clients(sockets, member, self.metrics.clone(), self.config, &closed);
+            let serving = listeners::serve_clients(sockets, member, (self.metrics.clone(), info), self.config, &closed);
             self.clients = Clients::Served(serving);
         }
         self.tell_ready();

@@ -8,6 +8,7 @@ use axum::Router;
 use detcd_io::boot::machine::Connections;
 use detcd_io::boot::url::Url;
 use detcd_io::store::backend::Backend;
+use detcd_proto::detcdpb::diagnostics_server::DiagnosticsServer;
 use detcd_proto::etcdserverpb::auth_server::AuthServer;
 use detcd_proto::etcdserverpb::cluster_server::ClusterServer;
 use detcd_proto::etcdserverpb::kv_server::KvServer;
@@ -22,6 +23,7 @@ use detcd_server::config::{Config, Sockets, Tls};
 use detcd_server::context::ServerContext;
 use detcd_server::grpc::auth::AuthService;
 use detcd_server::grpc::cluster::ClusterService;
+use detcd_server::grpc::diagnostics::{DiagnosticsService, ProcessInfo};
 use detcd_server::grpc::election::ElectionService;
 use detcd_server::grpc::health::HealthService;
 use detcd_server::grpc::kv::KvService;
@@ -170,7 +172,7 @@ impl Serving {
 pub(crate) fn serve_clients<B: Backend>(
     listeners: Vec<ClientListener>,
     member: &ServerContext<B>,
-    metrics: Metrics,
+    (metrics, info): (Metrics, ProcessInfo),
     config: &Config,
     closed: &watch::Receiver<bool>,
 ) -> Serving {
@@ -189,7 +191,8 @@ pub(crate) fn serve_clients<B: Backend>(
         .with(maintenance.max_decoding_message_size(receive_max))
         .with(LockServer::new(LockService::new(member.clone())).max_decoding_message_size(receive_max))
         .with(ElectionServer::new(ElectionService::new(member.clone())).max_decoding_message_size(receive_max))
-        .with(HealthServer::new(HealthService::new(member.clone())));
+        .with(HealthServer::new(HealthService::new(member.clone())))
+        .with(DiagnosticsServer::new(DiagnosticsService::new(member.clone(), info)));
     let (grpc, mut tasks) = (Arc::new(grpc), JoinSet::new());
     let access = Arc::new(Access::new(config.limits.browsers.clone()));
     let json = || {

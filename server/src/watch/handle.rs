@@ -3,19 +3,21 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use detcd_core::watch::StreamId;
+use detcd_core::watch::{StreamId, WatchedRange};
 use detcd_io::limits;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 
-use crate::auth::JudgedWatch;
+use crate::auth::{Administrator, JudgedWatch};
 
 use super::outbox::{Counts, Credit, Line, Outbox, OutboxSize};
 
 /// A request to the fan-out.
 #[derive(Debug)]
-pub(super) struct StreamRequest {
-    pub(super) stream: StreamId,
-    pub(super) wish: StreamCommand,
+pub(super) enum FanoutRequest {
+    /// Of a stream.
+    Stream { stream: StreamId, wish: StreamCommand },
+    /// For a page of what is watched.
+    Ranges { after: u64, answer: oneshot::Sender<Vec<WatchedRange>> },
 }
 
 /// What a stream wants.
@@ -38,7 +40,7 @@ pub(crate) struct FanoutStopped;
 /// The services' end of the fan-out. Clones share it.
 #[derive(Clone, Debug)]
 pub struct FanoutHandle {
-    asks: mpsc::Sender<StreamRequest>,
+    asks: mpsc::Sender<FanoutRequest>,
     line: Arc<Line>,
     size: OutboxSize,
     last: Arc<AtomicU64>,
@@ -48,13 +50,13 @@ pub struct FanoutHandle {
 #[derive(Debug)]
 pub(crate) struct WatchStreamHandle {
     stream: StreamId,
-    asks: mpsc::Sender<StreamRequest>,
+    asks: mpsc::Sender<FanoutRequest>,
     credits: Arc<Semaphore>,
     pub(crate) outbox: Arc<Outbox>,
 }
 
 impl FanoutHandle {
-    pub(super) fn new(asks: mpsc::Sender<StreamRequest>, line: Arc<Line>, size: OutboxSize) -> Self {
+    pub(super) fn new(asks: mpsc::Sender<FanoutRequest>, line: Arc<Line>, size: OutboxSize) -> Self {
         Self { asks, line, size, last: Arc::default() }
     }
 
@@ -64,12 +66,19 @@ impl FanoutHandle {
         &self.line.counts
     }
 
+    /// A page of what is watched, behind the range with this id.
+    pub(crate) async fn ranges(&self, _: &Administrator, after: u64) -> Result<Vec<WatchedRange>, FanoutStopped> {
+        let (answer, answered) = oneshot::channel();
+        self.asks.send(FanoutRequest::Ranges { after, answer }).await.map_err(|_| FanoutStopped)?;
+        answered.await.map_err(|_| FanoutStopped)
+    }
+
     /// Opens a stream.
     pub(crate) async fn open(&self, wants_leader: bool) -> Result<WatchStreamHandle, FanoutStopped> {
         let stream = StreamId(self.last.fetch_add(1, Ordering::Relaxed) + 1);
         let outbox = Arc::new(Outbox::new(stream, self.size, Arc::clone(&self.line)));
         let wish = StreamCommand::Open { outbox: Arc::clone(&outbox), wants_leader };
-        self.asks.send(StreamRequest { stream, wish }).await.map_err(|_| FanoutStopped)?;
+        self.asks.send(FanoutRequest::Stream { stream, wish }).await.map_err(|_| FanoutStopped)?;
         let credits = Arc::new(Semaphore::new(limits::WATCH_CONTROLS_MAX));
         Ok(WatchStreamHandle { stream, asks: self.asks.clone(), credits, outbox })
     }
@@ -96,6 +105,6 @@ impl WatchStreamHandle {
     }
 
     async fn ask(&self, wish: StreamCommand) -> Result<(), FanoutStopped> {
-        self.asks.send(StreamRequest { stream: self.stream, wish }).await.map_err(|_| FanoutStopped)
+        self.asks.send(FanoutRequest::Stream { stream: self.stream, wish }).await.map_err(|_| FanoutStopped)
     }
 }

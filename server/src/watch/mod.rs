@@ -30,7 +30,7 @@ use detcd_io::store::history::{ChunkSize, HistoryRead, Step};
 use detcd_io::store::recent_revisions::RevisionsSince;
 use tokio::sync::mpsc;
 
-use self::handle::{FanoutHandle, StreamCommand, StreamRequest};
+use self::handle::{FanoutHandle, FanoutRequest, StreamCommand};
 use self::outbox::{Line, Message, Outbox, OutboxSize, WatchRefusal};
 use self::pacing::CatchUpPacing;
 use crate::status::Refused;
@@ -44,6 +44,8 @@ const CROWDED_PART: usize = limits::WATCH_CHUNK_BYTES / limits::WATCH_STEP_BYTES
 /// Revisions that are taken from the store's log at once.
 const LOOK: usize = 16;
 
+/// Watched ranges that are listed at once.
+const RANGES_PER_PAGE: usize = 1_000;
 /// The id that stands for all watchers of a stream, and for none.
 const NO_ID: i64 = -1;
 
@@ -94,7 +96,7 @@ pub struct Fanout<B> {
     /// When streams with watchers that want reports are due.
     ticks: BTreeSet<(Instant, StreamId)>,
     leader: LeaderCheck,
-    asks: mpsc::Receiver<StreamRequest>,
+    asks: mpsc::Receiver<FanoutRequest>,
     line: Arc<Line>,
     steps: Steps<B>,
     dice: Entropy,
@@ -185,7 +187,7 @@ impl<B: Backend> Fanout<B> {
     }
 
     /// Waits for something to do: a request, or something else (`Some(None)`). `None`: nobody will ask again.
-    async fn wait(&mut self) -> Option<Option<StreamRequest>> {
+    async fn wait(&mut self) -> Option<Option<FanoutRequest>> {
         let lags = self.steps.reading.is_some() || self.watchers.wanted().is_some();
         let follows = self.watchers.position() < self.known();
         let is_due = |now| follows && self.steps.news_due <= now || lags && self.steps.pace.is_due(now);
@@ -212,7 +214,7 @@ impl<B: Backend> Fanout<B> {
     }
 
     /// Everything that is ready, in bounded parts.
-    fn turn(&mut self, first: Option<StreamRequest>) -> Result<(), Fault> {
+    fn turn(&mut self, first: Option<FanoutRequest>) -> Result<(), Fault> {
         self.take_turns();
         let mut ask = first;
         for _ in 0..limits::WATCH_ASKS_MAX {
@@ -246,8 +248,15 @@ impl<B: Backend> Fanout<B> {
         }
     }
 
-    fn on_ask(&mut self, ask: StreamRequest) {
-        let StreamRequest { stream, wish } = ask;
+    fn on_ask(&mut self, ask: FanoutRequest) {
+        let (stream, wish) = match ask {
+            FanoutRequest::Stream { stream, wish } => (stream, wish),
+            FanoutRequest::Ranges { after, answer } => {
+                // Whoever asked may have left.
+                let _ = answer.send(self.watchers.ranges_after(after).take(RANGES_PER_PAGE).collect());
+                return;
+            }
+        };
         if let StreamCommand::Open { outbox, wants_leader } = wish {
             self.open(stream, outbox, wants_leader);
             return;

@@ -1,0 +1,81 @@
+//! The Diagnostics service, which etcd does not have: what `detcdctl diagnose` and `detcdctl top` ask for.
+//!
+//! Invariant: only administrators are answered, since log lines and watched ranges name keys.
+
+use bytes::Bytes;
+use detcd_core::mvcc::key_range::KeyRangeEnd;
+use detcd_core::watch::WatchedRange;
+use detcd_io::store::backend::Backend;
+use detcd_proto::detcdpb as pb;
+use detcd_proto::detcdpb::diagnostics_server::Diagnostics;
+use tonic::{Request, Response, Status};
+
+use crate::auth::Administrator;
+use crate::context::{ServerContext, respond};
+use crate::log::Log;
+use crate::status::Refused;
+
+/// Keys after which a page of ranges ends.
+const PAGE_BYTES: usize = 1 << 20;
+
+/// What a process can tell of itself.
+#[derive(Clone, Debug)]
+pub struct ProcessInfo {
+    /// Each flag that was set, without secrets.
+    pub settings: Vec<String>,
+    /// Its log.
+    pub log: Log,
+}
+
+/// The service over a member.
+pub struct DiagnosticsService<B> {
+    member: ServerContext<B>,
+    process: ProcessInfo,
+}
+
+impl<B: Backend> DiagnosticsService<B> {
+    /// The service over `member`.
+    pub const fn new(member: ServerContext<B>, process: ProcessInfo) -> Self {
+        Self { member, process }
+    }
+
+    async fn administrator<T: Sync>(&self, request: &Request<T>) -> Result<Administrator, Status> {
+        self.member.administrator(self.member.check_metadata_at_any(request)?).await
+    }
+}
+
+#[tonic::async_trait]
+impl<B: Backend> Diagnostics for DiagnosticsService<B> {
+    async fn report(&self, request: Request<pb::ReportRequest>) -> Result<Response<pb::ReportResponse>, Status> {
+        let _by = self.administrator(&request).await?;
+        respond(pb::ReportResponse {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            settings: self.process.settings.clone(),
+            log: self.process.log.recent(),
+        })
+    }
+
+    async fn watched_ranges(
+        &self,
+        request: Request<pb::WatchedRangesRequest>,
+    ) -> Result<Response<pb::WatchedRangesResponse>, Status> {
+        let by = self.administrator(&request).await?;
+        let page = self.member.fanout().ranges(&by, request.get_ref().after).await.map_err(|_| Refused::Stopped)?;
+        let mut bytes = 0;
+        let ranges = page.into_iter().map(encode).take_while(|range| {
+            let fits = bytes < PAGE_BYTES;
+            bytes += range.key.len() + range.range_end.len();
+            fits
+        });
+        respond(pb::WatchedRangesResponse { ranges: ranges.collect() })
+    }
+}
+
+fn encode(WatchedRange { id, range, watchers }: WatchedRange) -> pb::WatchedRange {
+    let range_end = match range.end {
+        KeyRangeEnd::One => Bytes::new(),
+        KeyRangeEnd::Before(end) => end,
+        KeyRangeEnd::Open => Bytes::from_static(b"\0"),
+    };
+    pb::WatchedRange { id, key: range.key, range_end, watchers: watchers as u64 }
+}

@@ -1,0 +1,40 @@
+//! The newest lines of the log, kept in memory for `detcdctl diagnose`.
+
+use std::collections::VecDeque;
+
+/// Some two thousand lines.
+const BYTES_MAX: usize = 512 << 10;
+
+#[derive(Default)]
+pub(super) struct RecentLines {
+    lines: VecDeque<Box<str>>,
+    bytes: usize,
+}
+
+impl RecentLines {
+    pub(super) fn push(&mut self, line: &str) {
+        self.bytes += line.len();
+        self.lines.push_back(line.into());
+        while let Some(oldest) = self.lines.pop_front_if(|_| BYTES_MAX < self.bytes) {
+            self.bytes -= oldest.len();
+        }
+    }
+
+    pub(super) fn text(&self) -> String {
+        self.lines.iter().map(|line| &**line).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_lines_make_room() {
+        let (mut recent, half) = (RecentLines::default(), |letter: &str| letter.repeat(BYTES_MAX / 2));
+        for letter in ["a", "b", "c"] {
+            recent.push(&half(letter));
+        }
+        assert!(recent.text() == half("b") + &half("c"));
+    }
+}
