@@ -21,6 +21,7 @@ pub mod handle;
 pub mod limits;
 pub mod mutants;
 pub mod peer;
+pub mod revision_times;
 pub mod snap;
 pub mod snapshots;
 pub mod stats;

@@ -6,4 +6,5 @@ pub mod compact;
 pub mod defragment;
 pub mod install_snapshot;
 pub mod leases;
+pub mod replay;
 pub mod send_snapshot;

@@ -48,6 +48,7 @@ use crate::peer::{Membership, Network, times};
 use crate::process::allocator;
 use crate::process::descriptors;
 use crate::process::priority;
+use crate::process::revision_times;
 use crate::process::signals::Told;
 use crate::process::systemd;
 use crate::process::worker_threads::Workers;
@@ -340,6 +341,8 @@ async fn live_on(
         network,
     };
     process.hash_passwords(&parts.member).map_err(Failure::Process)?;
+    let noting = revision_times::note(parts.member.clone(), config.data.places.member());
+    process.run_blocking("detcd-times", noting).map_err(Failure::Process)?;
     let ended = live(parts, receiver, config, &mut process).await?;
     Ok((ended, process.threads))
 }

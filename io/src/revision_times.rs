@@ -1,0 +1,74 @@
+//! When a member had which revision, for a restore to a time. etcd's log has no times, so they are noted beside it.
+//!
+//! A line is milliseconds since 1970 and a revision that was applied by then. Nothing is synced: a line that is lost only makes a restore go further back.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+
+/// In `member/`.
+const NEWER: &str = "revision-times";
+const OLDER: &str = "revision-times.old";
+/// Of each file: two days of a line a second.
+const BYTES_MAX: u64 = 4 << 20;
+
+/// A revision, and a time at which it was applied already.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct RevisionTime {
+    /// Since 1970.
+    pub millis: u64,
+    /// The revision.
+    pub revision: i64,
+}
+
+/// Notes one in a member's directory.
+///
+/// # Errors
+/// The disk failed.
+pub fn append(member: &Path, RevisionTime { millis, revision }: RevisionTime) -> io::Result<()> {
+    let mut file = File::options().append(true).create(true).mode(0o600).open(member.join(NEWER))?;
+    file.write_all(format!("ms={millis} revision={revision}\n").as_bytes())?;
+    if BYTES_MAX <= file.metadata()?.len() {
+        fs::rename(member.join(NEWER), member.join(OLDER))?;
+    }
+    Ok(())
+}
+
+/// All that were noted, in that order, but for lines that a crash or a full disk has cut.
+///
+/// # Errors
+/// The disk failed.
+pub fn read(member: &Path) -> io::Result<Vec<RevisionTime>> {
+    let mut times = Vec::new();
+    for name in [OLDER, NEWER] {
+        match fs::read(member.join(name)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            bytes => times.extend(String::from_utf8_lossy(&bytes?).split_inclusive('\n').filter_map(parse)),
+        }
+    }
+    Ok(times)
+}
+
+fn parse(line: &str) -> Option<RevisionTime> {
+    let (millis, revision) = line.strip_suffix('\n')?.rsplit_once("ms=")?.1.split_once(" revision=")?;
+    Some(RevisionTime { millis: millis.parse().ok()?, revision: revision.parse().ok()? })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cut_lines_are_passed_over_and_only_two_files_are_kept() {
+        let root = tempfile::tempdir().unwrap();
+        let (member, time) = (root.path(), |revision| RevisionTime { millis: 7, revision });
+        fs::write(member.join(OLDER), "ms=7 revision=1\n").unwrap();
+        fs::write(member.join(NEWER), "ms=7 revision=2").unwrap();
+        assert_eq!(read(member).unwrap(), [time(1)]);
+        File::options().write(true).open(member.join(NEWER)).unwrap().set_len(BYTES_MAX).unwrap();
+        append(member, time(30)).unwrap();
+        append(member, time(31)).unwrap();
+        assert_eq!(read(member).unwrap(), [time(30), time(31)]);
+    }
+}

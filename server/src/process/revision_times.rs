@@ -1,0 +1,33 @@
+//! Notes once a second which revision the member has, if that has changed: [`detcd_io::revision_times`].
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use detcd_io::clock::wall_millis;
+use detcd_io::revision_times::{self, RevisionTime};
+use detcd_io::store::backend::Backend;
+use detcd_server::context::ServerContext;
+use tokio::time::timeout;
+
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// Runs until the member stops. It blocks its thread, and a failure stops nothing.
+pub(crate) async fn note<B: Backend>(member: ServerContext<B>, directory: PathBuf) {
+    let (mut noted, mut has_failed, mut is_over) = (0, false, false);
+    while !is_over {
+        is_over = timeout(PAUSE, member.driver().stopped()).await.is_ok();
+        // Read before the clock, so that nothing later than the time is in it.
+        let revision = member.store().current();
+        if revision == noted {
+            continue;
+        }
+        match revision_times::append(&directory, RevisionTime { millis: wall_millis(), revision }) {
+            Ok(()) => (noted, has_failed) = (revision, false),
+            Err(_) if has_failed => {}
+            Err(error) => {
+                tracing::warn!(%error, "cannot note the times of revisions; a restore to this time will go further back");
+                has_failed = true;
+            }
+        }
+    }
+}
