@@ -6,9 +6,9 @@ mod common;
 use std::fs;
 use std::path::Path;
 
-use detcd_ctl::export::{Exported, export};
-use detcd_ctl::now;
-use detcd_ctl::status::{Format, status};
+use detcd_ctl::offline::export::{Exported, export};
+use detcd_ctl::offline::now;
+use detcd_ctl::offline::status::{Format, status};
 use detcd_io::boot::inspect::MemberPaths;
 use detcd_io::store::backend::{Backend as _, RawRow};
 use detcd_io::store::buckets::Bucket;

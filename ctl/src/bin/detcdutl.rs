@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use detcd_ctl::export::export;
-use detcd_ctl::restore::arguments::RestoreArguments;
-use detcd_ctl::status::{Format, status};
-use detcd_ctl::{ToolError, now};
+use detcd_ctl::offline::export::export;
+use detcd_ctl::offline::restore::arguments::RestoreArguments;
+use detcd_ctl::offline::status::{Format, status};
+use detcd_ctl::offline::{ToolError, now};
 use detcd_io::boot::inspect::MemberPaths;
 
 /// What etcdutl answers to a command line that makes no sense.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use detcd_ctl::{database, now};
+use detcd_ctl::offline::{database, now};
 use detcd_io::disk::RealDisk;
 
 type Rows = BTreeMap<(Vec<u8>, Vec<u8>), Vec<u8>>;

@@ -15,8 +15,8 @@ use detcd_io::store::buckets::{self, Bucket};
 use detcd_io::store::lmdb::Lmdb;
 use detcd_io::wal;
 
-use crate::database::{self, Digest};
-use crate::{ToolError, appear, refused};
+use crate::offline::database::{self, Digest};
+use crate::offline::{ToolError, appear, refused};
 
 /// What was exported.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

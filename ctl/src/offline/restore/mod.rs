@@ -25,7 +25,7 @@ use detcd_io::snap::{self, Snapshot};
 use detcd_io::wal::{self, SnapshotRecord};
 use detcd_proto::raftpb::ConfState;
 
-use crate::{ToolError, appear, now, refused};
+use crate::offline::{ToolError, appear, now, refused};
 
 /// Behind the name of a directory that is not finished.
 const STAGED: &str = "restoring";

@@ -12,7 +12,7 @@ use detcd_io::fault::Fault;
 use detcd_io::store::buckets::{self, Bucket, RevisionKey};
 
 use super::Restore;
-use crate::{ToolError, refused};
+use crate::offline::{ToolError, refused};
 
 /// What is gathered before it is written.
 const WRITE_BYTES: usize = 1 << 20;

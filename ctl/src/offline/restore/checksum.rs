@@ -8,7 +8,7 @@ use std::path::Path;
 use detcd_io::fault::Fault;
 use sha2::{Digest as _, Sha256};
 
-use crate::{ToolError, refused};
+use crate::offline::{ToolError, refused};
 
 const DIGEST_BYTES: usize = 32;
 /// The length of every database is a multiple of this.

@@ -8,7 +8,7 @@ use detcd_io::fault::Fault;
 use detcd_io::store::buckets::{self, Bucket, RevisionKey, RowKind};
 use serde::Serialize;
 
-use crate::database;
+use crate::offline::database;
 
 /// The facts of a database.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize)]
