@@ -5,10 +5,10 @@ mod common;
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 
 use detcd_ctl::offline::export::{Exported, export};
 use detcd_ctl::offline::now;
-use detcd_ctl::offline::status::{Format, status};
 use detcd_io::boot::inspect::MemberPaths;
 use detcd_io::store::backend::{Backend as _, RawRow};
 use detcd_io::store::buckets::Bucket;
@@ -54,7 +54,8 @@ fn an_export_has_every_row_and_file() {
     let source = golden("etcd/restored/member");
     assert_eq!(rows(&output.join("member/snap/db")), rows(&source.join("snap/db")));
     assert_eq!((applied, logs, snaps), (1, 1, 1));
-    assert_eq!(digest.hash, now(status(&output.join("member/snap/db"))).unwrap().hash);
+    let status = Command::new(env!("CARGO_BIN_EXE_detcdutl")).args(["snapshot", "status"]).arg(&output).output();
+    assert!(status.unwrap().stdout.starts_with(format!("{:x}, ", digest.hash).as_bytes()));
     for part in ["wal", "snap"] {
         for entry in fs::read_dir(places.member().join(part)).unwrap().map(Result::unwrap) {
             let copy = output.join("member").join(part).join(entry.file_name());
@@ -136,31 +137,4 @@ fn a_failure_half_way_leaves_nothing() {
     fs::create_dir(places.snap().join("0000000000000009-0000000000000009.snap")).unwrap();
     assert!(error(&places, &output).contains("0000000000000009.snap"));
     assert_eq!(fs::read_dir(&output).unwrap().count(), 0);
-}
-
-/// What the real etcdutl 3.7.3 prints of the same files.
-#[test]
-fn a_status_is_printed_as_etcdutl_prints_it() {
-    let mixed = now(status(&golden("bbolt/mixed.db"))).unwrap();
-    assert_eq!(mixed.text(Format::Simple), "8a441bc7, 67, 52, 61 kB, 3.7.0\n");
-    assert_eq!(
-        mixed.text(Format::Json),
-        "{\"hash\":2319719367,\"revision\":67,\"totalKey\":52,\"totalSize\":61440,\"version\":\"3.7.0\"}\n"
-    );
-    assert_eq!(
-        mixed.text(Format::Fields),
-        "\"Hash\" : 2319719367\n\"Revision\" : 67\n\"Keys\" : 52\n\"Size\" : 61440\n\"Version\" : 3.7.0\n"
-    );
-    let table = "\
-┌──────────┬──────────┬────────────┬────────────┬─────────┐
-│   HASH   │ REVISION │ TOTAL KEYS │ TOTAL SIZE │ VERSION │
-├──────────┼──────────┼────────────┼────────────┼─────────┤
-│ 8a441bc7 │       67 │         52 │      61 kB │   3.7.0 │
-└──────────┴──────────┴────────────┴────────────┴─────────┘
-";
-    assert_eq!(mixed.text(Format::Table), table);
-    assert_eq!(
-        now(status(&golden("etcd/restored/member/snap/db"))).unwrap().text(Format::Simple),
-        "3b6cb08f, 24, 14, 25 kB, 3.7.0\n"
-    );
 }

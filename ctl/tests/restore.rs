@@ -60,7 +60,7 @@ fn what_is_refused_is_told_by_its_cause_and_leaves_nothing() {
         (&whole[..whole.len() - 32], "--skip-hash-check=false", 1, "snapshot missing hash"),
         (&whole[..12_000], "--skip-hash-check", 1, "backup"),
         (b"\x1f\x8b\x08", "", 1, "gunzip"),
-        (&own_store, "", 1, "detcdutl export"),
+        (&own_store[..8192], "--skip-hash-check", 1, "damaged"),
         (&whole, "--initial-cluster=a=http://localhost:2380", 1, "couldn't find local name"),
         (&whole, "--wal-dir=d", 1, "a directory of its own"),
         (&whole, "--wal-dir=backup", 1, "wal-dir exists"),

@@ -202,7 +202,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("io", &["core", "proto"]),
     ("sim", &["core", "io", "proto", "server"]),
     ("server", &["core", "io", "proto"]),
-    ("ctl", &["core", "io", "proto"]),
+    ("ctl", &["core", "io", "proto", "server"]),
     ("bench", &["proto"]),
 ];
 

@@ -1,21 +1,41 @@
-//! Offline tools: what is done to a member's files while it does not run.
+//! The commands of `detcdutl`: what is done to a member's files while it does not run.
 //!
-//! Reading order: [`export`] (a member's directory as etcd's), [`database`] (its store as a bbolt file), [`status`] (what such a file holds), [`restore`] (a new member from one). Nothing here changes a
-//! database, log or snapshot that it reads; LMDB's own lock file is written, so a member's directory must be writable.
+//! Only `defrag` and `migrate` change a store; no log or backup is ever changed. LMDB's own lock file is written, so a detcd's directory must be writable.
+//!
+//! Reading order: [`cli`], `source` (the rows of any store), then a file for each command. `bbolt_copy`, `lmdb_copy` and [`database`] write stores.
 
+mod bbolt_copy;
+pub mod cli;
 pub mod database;
+mod defrag;
 pub mod export;
-pub mod restore;
-pub mod status;
+mod hashkv;
+mod history;
+mod lmdb_copy;
+mod migrate;
+mod restore;
+mod source;
+mod status;
+mod times;
+mod top;
 
+use std::fs::{self, File, Metadata};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use detcd_io::boot::refusal::StartRefusal;
 use detcd_io::disk::{Disk as _, RealDisk};
 use detcd_io::fault::Fault;
+use detcd_io::store::Store;
+use detcd_io::store::leases::LeaseSettings;
+use detcd_io::store::lmdb::Lmdb;
 use detcd_io::wal::WalError;
+
+use crate::failure::{Exit, Failure};
 
 /// Why a tool did not do what it was asked to.
 #[derive(Debug, thiserror::Error)]
@@ -39,6 +59,24 @@ pub enum ToolError {
     Wal(#[from] WalError),
 }
 
+impl From<ToolError> for Failure {
+    fn from(error: ToolError) -> Self {
+        let failure = Exit::ERROR.because(&error);
+        match error {
+            ToolError::Fault(Fault::Locked { .. }) => {
+                failure.hint("stop the member first, or work on a backup: detcdctl snapshot save")
+            }
+            _ => failure,
+        }
+    }
+}
+
+impl From<Fault> for Failure {
+    fn from(fault: Fault) -> Self {
+        ToolError::from(fault).into()
+    }
+}
+
 /// Carries out what only asks the real disk: that one blocks in place and never waits.
 ///
 /// # Panics
@@ -57,7 +95,7 @@ async fn appear(disk: &RealDisk, staged: &Path, target: &Path) -> Result<(), Fau
     for directory in absolute.ancestors().skip(1) {
         match disk.sync_dir(directory).await {
             // What we may not open, we have not made.
-            Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {}
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
             done => done.map_err(Fault::disk("sync", directory))?,
         }
     }
@@ -66,4 +104,23 @@ async fn appear(disk: &RealDisk, staged: &Path, target: &Path) -> Result<(), Fau
 
 fn refused(path: &Path, cause: String) -> ToolError {
     ToolError::Refused { path: path.to_owned(), cause }
+}
+
+fn remove(directory: &Path) -> Result<(), Fault> {
+    match fs::remove_dir_all(directory) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        removed => removed.map_err(Fault::disk("remove", directory)),
+    }
+}
+
+/// Tools are often run by root, and the member must still be able to open its store.
+fn inherit_owner(new: &File, old: &Metadata) -> io::Result<()> {
+    fchown(new, Some(old.uid()), Some(old.gid()))?;
+    new.set_permissions(old.permissions())?;
+    new.sync_all()
+}
+
+/// A store as a member with the default timeouts has it.
+fn load(backend: Lmdb) -> Result<Store<Lmdb>, Fault> {
+    now(Store::load(backend, LeaseSettings::new(Duration::from_millis(100), 10)))
 }

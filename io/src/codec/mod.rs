@@ -9,4 +9,4 @@ pub mod json;
 pub mod member;
 pub mod request;
 mod v2;
-pub(crate) mod wire;
+pub mod wire;

@@ -4,7 +4,7 @@
 
 /// What a field holds.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Value<'a> {
+pub enum Value<'a> {
     /// A number of one to ten bytes.
     Number(u64),
     /// Bytes, or a message in it.
@@ -39,7 +39,7 @@ fn number_of_several(bytes: &mut &[u8]) -> Option<u64> {
 
 /// Takes a field off the front, its number first; `None` if there is none. Groups are no part of any message.
 #[inline]
-pub(crate) fn field<'a>(bytes: &mut &'a [u8]) -> Option<(u64, Value<'a>)> {
+pub fn field<'a>(bytes: &mut &'a [u8]) -> Option<(u64, Value<'a>)> {
     let key = number(bytes)?;
     let value = match key & 7 {
         0 => Value::Number(number(bytes)?),

@@ -1,10 +1,10 @@
-//! The command line of `snapshot restore`, which is etcdutl's.
+//! The command line of `snapshot restore`, which is etcdutl's, and the moment that is restored.
 
 use std::net::ToSocketAddrs as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use clap::builder::BoolishValueParser;
-use clap::{ArgAction, Args, value_parser};
+use clap::{Args, value_parser};
 use detcd_io::boot::inspect::MemberPaths;
 use detcd_io::boot::options::{ClusterState, Recovery, StartOptions, cluster_of_one};
 use detcd_io::boot::plan::{self, Plan};
@@ -12,14 +12,17 @@ use detcd_io::boot::refusal::StartRefusal;
 use detcd_io::boot::url;
 
 use super::Restore;
+use crate::failure::{Exit, Outcome};
+use crate::offline::times::{self, Times};
+use crate::offline::{ToolError, refused};
+use crate::output::note;
 
 /// Leaves the restored cluster as many revisions again.
 const BUMP_MAX: i64 = i64::MAX / 2;
 
-/// What was typed.
 #[derive(Debug, Args)]
-pub struct RestoreArguments {
-    /// The backup: from `etcdctl snapshot save`, or member/snap/db of an etcd.
+pub(crate) struct RestoreArguments {
+    /// The backup: from snapshot save, a stopped member's data directory, or the store's file out of one.
     file: PathBuf,
     /// Where the member's data directory is to be: absent or empty. Without it, NAME.etcd.
     #[arg(long, default_value = "", hide_default_value = true)]
@@ -40,34 +43,70 @@ pub struct RestoreArguments {
     #[arg(long, default_value = "http://localhost:2380")]
     initial_advertise_peer_urls: String,
     /// Takes a file without a checksum: one that was copied from a data directory.
-    #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
-    #[arg(default_value = "false", default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    #[arg(long)]
     skip_hash_check: bool,
     /// Lets the revision jump ahead by so much, so that clients never see it go back. Needs --mark-compacted.
     #[arg(long, default_value_t = 0, value_parser = value_parser!(i64).range(0..=BUMP_MAX))]
     bump_revision: i64,
     /// Compacts everything before the new revision, so that watchers list anew. Needs --bump-revision.
-    #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
-    #[arg(default_value = "false", default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    #[arg(long)]
     mark_compacted: bool,
     /// For scripts of etcdutl. It has no effect: nothing is mapped into memory.
     #[arg(long)]
     initial_memory_map_size: Option<u64>,
+    #[command(flatten)]
+    moment: Moment,
+}
+
+#[derive(Debug, Args)]
+struct Moment {
+    /// Restores the keys as they were at this revision. detcdutl history finds the one before a mistake.
+    #[arg(long, value_name = "REV", value_parser = value_parser!(i64).range(1..))]
+    to_revision: Option<i64>,
+    /// The same for a time with its zone, or up to a second before it. Needs a detcd's directory.
+    #[arg(long, value_name = "TIME", value_parser = times::parse, conflicts_with = "to_revision")]
+    to_time: Option<u64>,
+    /// Goes on behind the backup with the log of this member: to that revision or time, or to its end.
+    #[arg(long, value_name = "DIR")]
+    from_data_dir: Option<PathBuf>,
+    /// The directory of that log, if it lies apart.
+    #[arg(long, value_name = "DIR")]
+    from_wal_dir: Option<PathBuf>,
+}
+
+impl Moment {
+    /// The revision and the log. A data directory that is restored has its own log.
+    fn resolve(&self, backup: &Path) -> Outcome<(Option<i64>, Option<PathBuf>)> {
+        let member = self.from_data_dir.as_deref().or_else(|| backup.is_dir().then_some(backup));
+        let revision = match (self.to_time, member) {
+            (None, _) => self.to_revision,
+            (Some(_), None) => {
+                return Err(Exit::BAD_ARGUMENTS.because("--to-time needs --from-data-dir: a backup has no times"));
+            }
+            (Some(time), Some(member)) => {
+                Some(Times::read(member)?.revision_at(time).map_err(|cause| refused(member, cause))?)
+            }
+        };
+        Ok((revision, self.from_wal_dir.clone().or_else(|| Some(MemberPaths::new(member?.to_owned(), None).wal_dir))))
+    }
 }
 
 impl RestoreArguments {
-    /// What is wrong with the words themselves.
-    #[must_use]
-    pub fn conflict(&self) -> Option<&'static str> {
-        ((self.bump_revision > 0) != self.mark_compacted)
-            .then_some("--bump-revision and --mark-compacted need each other")
+    pub(crate) fn run(self, patience: Duration) -> Outcome {
+        if (self.bump_revision > 0) != self.mark_compacted {
+            return Err(Exit::BAD_ARGUMENTS.because("--bump-revision and --mark-compacted need each other"));
+        }
+        let (revision, log) = self.moment.resolve(&self.file)?;
+        let restore = self.into_restore(revision, log).map_err(ToolError::from)?;
+        let (revision, member, cluster) = (restore.run(patience)?, restore.cluster.member, restore.cluster.cluster.0);
+        let directory = restore.places.data_dir.display();
+        // etcdutl has nothing on stdout either.
+        note(format!("restored revision {revision} to {directory}: member {member} of cluster {cluster:x}"));
+        Ok(())
     }
 
-    /// What they ask for.
-    ///
-    /// # Errors
-    /// A member could not found this cluster either.
-    pub fn into_restore(self) -> Result<Restore, StartRefusal> {
+    /// Fails where a member could not found this cluster either.
+    fn into_restore(self, revision: Option<i64>, log: Option<PathBuf>) -> Result<Restore, StartRefusal> {
         let urls = url::parse_list(&self.initial_advertise_peer_urls)?;
         let given = |text: String| Some(text).filter(|text| !text.is_empty());
         let data_dir = given(self.data_dir).unwrap_or_else(|| format!("{}.etcd", self.name));
@@ -94,6 +133,8 @@ impl RestoreArguments {
             cluster,
             skips_hash_check: self.skip_hash_check,
             bump: self.bump_revision,
+            revision,
+            log,
         })
     }
 }

@@ -1,4 +1,4 @@
-//! Whether a file is a backup, and whole: `snapshot save` ends it with the SHA-256 of all that comes before.
+//! Whether a backup is whole: `snapshot save` ends it with the SHA-256 of all that comes before.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read as _};
@@ -15,15 +15,6 @@ const DIGEST_BYTES: usize = 32;
 const SECTOR_BYTES: u64 = 512;
 /// What is read at once.
 const BUFFER_BYTES: usize = 256 << 10;
-/// Files that people take for a backup: where what bytes stand, and what to do.
-const OTHER_FILES: [(usize, &[u8], &str); 2] = [
-    (0, b"\x1f\x8b", "is compressed: unpack it with gunzip first"),
-    (
-        16,
-        &0xBEEF_C0DE_u32.to_ne_bytes(),
-        "is detcd's own store: run detcdutl export on its data directory, and restore member/snap/db of that with --skip-hash-check",
-    ),
-];
 
 /// What the first so many bytes of a file must come to.
 pub(super) struct Expected {
@@ -31,18 +22,9 @@ pub(super) struct Expected {
     digest: [u8; DIGEST_BYTES],
 }
 
-/// Looks at both ends of a file. `None`: it is not to be checked.
-pub(super) fn expected(path: &Path, skips_check: bool) -> Result<Option<Expected>, ToolError> {
-    let (file, mut head) = (File::open(path).map_err(Fault::disk("open", path))?, Vec::new());
-    (&file).take(SECTOR_BYTES).read_to_end(&mut head).map_err(Fault::disk("read", path))?;
-    for (offset, magic, cause) in OTHER_FILES {
-        if head.get(offset..).is_some_and(|rest| rest.starts_with(magic)) {
-            return Err(refused(path, cause.to_owned()));
-        }
-    }
-    if skips_check {
-        return Ok(None);
-    }
+/// Looks at the end of a file.
+pub(super) fn expected(path: &Path) -> Result<Expected, ToolError> {
+    let file = File::open(path).map_err(Fault::disk("open", path))?;
     let size = file.metadata().map_err(Fault::disk("read", path))?.len();
     if size % SECTOR_BYTES != DIGEST_BYTES as u64 {
         let cause = "snapshot missing hash but --skip-hash-check=false: it was cut off, or copied from a data directory; only for the latter give --skip-hash-check";
@@ -50,7 +32,7 @@ pub(super) fn expected(path: &Path, skips_check: bool) -> Result<Option<Expected
     }
     let mut expected = Expected { bytes: size - DIGEST_BYTES as u64, digest: [0; DIGEST_BYTES] };
     file.read_exact_at(&mut expected.digest, expected.bytes).map_err(Fault::disk("read", path))?;
-    Ok(Some(expected))
+    Ok(expected)
 }
 
 impl Expected {

@@ -2,15 +2,16 @@
 //!
 //! Everything is written under another name and appears by a rename, so that a kill leaves all or nothing that counts.
 //!
-//! Reading order: [`arguments`], this file, `checksum` (whether the backup is whole), `rewrite` (its rows for the new cluster).
+//! Reading order: [`arguments`], this file, `checksum` (whether the backup is whole), `forward` (what a log adds to it), `rewrite` (its rows for the new cluster).
 
-pub mod arguments;
+pub(super) mod arguments;
 mod checksum;
+mod forward;
 mod rewrite;
 
 use std::fs::{File, TryLockError};
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use detcd_core::ids::{Index, Term};
 use detcd_core::membership::Membership;
@@ -25,33 +26,37 @@ use detcd_io::snap::{self, Snapshot};
 use detcd_io::wal::{self, SnapshotRecord};
 use detcd_proto::raftpb::ConfState;
 
-use crate::offline::{ToolError, appear, now, refused};
+use crate::offline::source::Source;
+use crate::offline::{ToolError, appear, now, refused, remove};
 
 /// Behind the name of a directory that is not finished.
 const STAGED: &str = "restoring";
 
 /// What to restore, and as whom.
 #[derive(Clone, Debug)]
-pub struct Restore {
+struct Restore {
     /// The backup.
-    pub file: PathBuf,
+    file: PathBuf,
     /// Where the member is to be.
-    pub places: MemberPaths,
+    places: MemberPaths,
     /// The member and its cluster.
-    pub cluster: Create,
+    cluster: Create,
     /// Whether a file without a checksum, or with a wrong one, is taken.
-    pub skips_hash_check: bool,
+    skips_hash_check: bool,
     /// How far the revision jumps ahead, with all before it compacted; zero for not at all.
-    pub bump: i64,
+    bump: i64,
+    /// The last revision that is kept; `None` for all.
+    revision: Option<i64>,
+    /// A log that goes on from the backup.
+    log: Option<PathBuf>,
 }
 
 impl Restore {
-    /// Restores, and answers the revision of the newest row.
-    ///
-    /// # Errors
-    /// [`ToolError`]; then there is no member in the directory.
-    pub fn run(&self) -> Result<i64, ToolError> {
-        let expected = checksum::expected(&self.file, self.skips_hash_check)?;
+    /// Restores, and answers the revision of the newest row. After an error there is no member in the directory.
+    fn run(&self, patience: Duration) -> Result<i64, ToolError> {
+        let source = Source::open(&self.file, patience)?;
+        let is_checked = !self.skips_hash_check && !self.file.is_dir();
+        let expected = is_checked.then(|| checksum::expected(&self.file)).transpose()?;
         let absolute = |path: &Path| std::path::absolute(path).map_err(Fault::disk("find", path));
         let (disk, member, wal_dir) =
             (RealDisk::default(), absolute(&self.places.member())?, absolute(&self.places.wal_dir)?);
@@ -65,12 +70,12 @@ impl Restore {
         let staged = member.with_added_extension(STAGED);
         let log = if is_apart { wal_dir.with_added_extension(STAGED) } else { staged.join("wal") };
         let _claim = now(self.claim(&disk))?;
-        let clear = || [&log, &staged].into_iter().try_for_each(|path| remove(&disk, path));
+        let clear = || [&log, &staged].into_iter().try_for_each(|path| remove(path));
         clear()?;
         let written = std::thread::scope(|scope| {
             // Both read the whole file, and take about as long.
             let checking = expected.map(|expected| scope.spawn(move || expected.check(&self.file)));
-            let written = now(self.write(&disk, &staged, &log));
+            let written = now(self.write(&disk, source, &staged, &log));
             checking.map_or(Ok(()), |checking| checking.join().expect("hashing does not panic")).and(written)
         });
         let restored = written.and_then(|revision| {
@@ -106,11 +111,17 @@ impl Restore {
     }
 
     /// Writes store, `.snap` file and log of a member that has applied the entries of all founders.
-    async fn write(&self, disk: &RealDisk, staged: &Path, log: &Path) -> Result<i64, ToolError> {
+    async fn write(&self, disk: &RealDisk, mut source: Source, staged: &Path, log: &Path) -> Result<i64, ToolError> {
         let (snap_dir, founders) = (staged.join("snap"), &self.cluster.founders);
         disk.create_dir_all(&snap_dir).await.map_err(Fault::disk("create", &snap_dir))?;
         let mark = LogPosition { term: Term(1), index: Index(founders.len() as u64) };
-        let revision = rewrite::database(disk, self, mark, &snap_dir.join("db")).await?;
+        let scratch = staged.join("replayed");
+        if let Some(from) = &self.log {
+            source = forward::forward(&source, from, self.revision.unwrap_or(i64::MAX), &scratch)?;
+        }
+        let revision = rewrite::database(&source, self, mark, &snap_dir.join("db"))?;
+        drop(source);
+        remove(&scratch)?;
         let conf_state =
             ConfState { voters: founders.iter().map(|founder| founder.id.0).collect(), ..ConfState::default() };
         let members = founders.iter().map(|founder| member::decode(&founder.context()).expect("it was just encoded"));
@@ -122,12 +133,5 @@ impl Restore {
         wal.close().await?;
         disk.sync_dir(staged).await.map_err(Fault::disk("sync", staged))?;
         Ok(revision)
-    }
-}
-
-fn remove(disk: &RealDisk, path: &Path) -> Result<(), Fault> {
-    match now(disk.remove_dir_all(path)) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        removed => removed.map_err(Fault::disk("remove", path)),
     }
 }

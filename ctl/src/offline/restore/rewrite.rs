@@ -1,134 +1,119 @@
-//! The rows of a backup, in one pass into a database of the new cluster: other members, another place in the log, and everything else as it was.
+//! The rows of a backup, in one pass into a database of the new cluster: other members, another place in the log, no revision behind the one that is asked for, and everything else as it was.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use detcd_core::ids::Revision;
+use detcd_core::ids::{LeaseId, Revision};
+use detcd_core::lease::LeaseRow;
 use detcd_core::raft::LogPosition;
-use detcd_io::bbolt::read::{Cursor, Reader};
-use detcd_io::bbolt::write::Writer;
-use detcd_io::disk::{Access, Disk as _, File as _, RealDisk, RealFile};
 use detcd_io::fault::Fault;
 use detcd_io::store::buckets::{self, Bucket, RevisionKey};
+use detcd_io::store::leases::{decode_lease, encode_lease, lease_key};
 
 use super::Restore;
-use crate::offline::{ToolError, refused};
+use crate::offline::bbolt_copy::{BboltCopy, Edits};
+use crate::offline::source::{Format, Source, bucket, unfit};
+use crate::output::note;
 
-/// What is gathered before it is written.
-const WRITE_BYTES: usize = 1 << 20;
+/// Seconds of a lease that ended behind the revision that is restored. Its own time went with it.
+const REVIVED_TTL: i64 = 300;
 
-/// Rows that are added to a table, or take the place of others.
-type NewRows = BTreeMap<Vec<u8>, Vec<u8>>;
-
-/// The new file.
-struct Output<'a> {
-    writer: Writer,
-    file: RealFile,
-    path: &'a Path,
-    source: &'a Path,
-}
-
-/// Writes the database of a member that has applied everything up to `mark`, durably but for its name. Answers the revision of its newest row.
-pub(super) async fn database(
-    disk: &RealDisk,
-    restore: &Restore,
-    mark: LogPosition,
-    path: &Path,
-) -> Result<i64, ToolError> {
-    let source = &restore.file;
-    let file = disk.open(source, Access::Read).await.map_err(Fault::disk("open", source))?;
-    let reader = Reader::open(file, source.clone()).await?;
-    let tables = reader.buckets().await?;
+/// Writes the database of a member that has applied everything up to `mark`. Answers the revision of its newest row.
+pub(super) fn database(source: &Source, restore: &Restore, mark: LogPosition, path: &Path) -> Result<i64, Fault> {
+    let tables = source.tables()?;
     for needed in [Bucket::Key, Bucket::Members, Bucket::Meta].map(Bucket::name) {
-        if !tables.iter().any(|table| table.name == needed) {
-            return Err(refused(source, format!("is no backup of etcd or detcd: it has no table {needed}")));
+        if !tables.iter().any(|table| table == needed) {
+            return Err(unfit(&source.path, format!("is no backup of etcd or detcd: it has no table {needed}")));
         }
     }
-    let file = disk.open(path, Access::CreateNew).await.map_err(Fault::disk("create", path))?;
-    let (mut output, mut revision) = (Output { writer: Writer::new(), file, path, source }, 0);
-    // In the order of their names, so the revision is known before `meta`.
+    let (mut copy, mut revision, mut needed_leases) = (BboltCopy::create(source, path)?, 0, BTreeSet::new());
+    // In the order of their names, so `key` comes before `lease` and `meta`.
     for table in &tables {
-        output.writer.bucket(&table.name);
-        let rows = reader.rows(table);
-        match Bucket::ALL.into_iter().find(|bucket| table.name == bucket.name()) {
-            Some(Bucket::Key) => revision = output.keys(rows, restore.bump).await?,
+        match bucket(table) {
+            Some(Bucket::Key) => (revision, needed_leases) = keys(source, restore, &mut copy)?,
+            Some(Bucket::Lease) => copy.table(table, leases(source, std::mem::take(&mut needed_leases))?)?,
             Some(Bucket::Members) => {
                 let founders = restore.cluster.founders.iter();
-                output.add(founders.map(|one| (buckets::member_key(one.id).into(), one.context())).collect()).await?;
+                copy.begin(table);
+                copy.rows(founders.map(|one| (buckets::member_key(one.id).into(), Some(one.context()))).collect())?;
             }
-            Some(Bucket::MembersRemoved) => {}
-            Some(Bucket::Meta) => output.merge(rows, meta(mark, (restore.bump > 0).then_some(revision))).await?,
-            _ => output.merge(rows, NewRows::new()).await?,
+            Some(Bucket::MembersRemoved) => copy.begin(table),
+            Some(Bucket::Meta) => copy.table(table, meta(mark, (restore.bump > 0).then_some(revision)))?,
+            _ => copy.table(table, Edits::new())?,
         }
     }
-    let finished = output.writer.finish();
-    output.flush().await?;
-    output.file.write_all_at(&finished.metas, 0).await.map_err(Fault::disk("write", path))?;
-    output.file.sync_all().await.map_err(Fault::disk("sync", path))?;
-    Ok(revision)
+    copy.finish().map(|()| revision)
 }
 
-fn meta(mark: LogPosition, compacted: Option<i64>) -> NewRows {
+/// Copies the history, and ends it with an empty row `bump` revisions later, as etcd does. Answers the revision and, where history is cut, the leases of the keys there.
+fn keys(source: &Source, restore: &Restore, copy: &mut BboltCopy<'_>) -> Result<(i64, BTreeSet<LeaseId>), Fault> {
+    let (compacted, last) = (source.compacted()?, restore.revision.unwrap_or(i64::MAX));
+    if last < compacted {
+        return Err(unfit(
+            &source.path,
+            format!("is compacted up to revision {compacted}: for {last}, take an older backup"),
+        ));
+    }
+    let (mut revision, mut newest, mut leased) = (0, compacted.max(1), BTreeMap::new());
+    copy.begin(Bucket::Key.name().as_bytes());
+    source.scan(Bucket::Key.name(), &mut |key, value| {
+        let own = source.revision(key)?;
+        newest = newest.max(own);
+        if last < own {
+            return Ok(());
+        }
+        if restore.revision.is_some() {
+            let (_, kv) = source.change(key, value)?;
+            match kv.lease {
+                LeaseId(0) => leased.remove(&kv.key[..]),
+                lease => leased.insert(kv.key.to_vec(), lease),
+            };
+        }
+        revision = own;
+        copy.row(key, value)
+    })?;
+    if restore.revision > Some(newest) {
+        let more = if restore.log.is_some() {
+            "and the log has no more"
+        } else {
+            "for later ones name a member's log by --from-data-dir"
+        };
+        return Err(unfit(&source.path, format!("ends at revision {newest}, before {last}; {more}")));
+    }
+    if restore.bump > 0 {
+        revision =
+            revision.checked_add(restore.bump).ok_or_else(|| source.damaged("its revision is near the largest"))?;
+        copy.row(first_of(revision).as_slice(), &[])?;
+    }
+    Ok((revision, leased.into_values().collect()))
+}
+
+/// Leases have no history. A key that comes back without its lease would never go.
+fn leases(source: &Source, mut missing: BTreeSet<LeaseId>) -> Result<Edits, Fault> {
+    let mut rows = Vec::new();
+    source.scan(Bucket::Lease.name(), &mut |key, value| {
+        let row = decode_lease(key, value).map_err(|cause| source.damaged(&cause))?;
+        missing.remove(&row.id);
+        // As in an export: etcd would renew it for no more than detcd has noted as left.
+        if row.remaining != 0 && matches!(source.format, Format::Lmdb(_)) {
+            rows.push(LeaseRow { remaining: 0, ..row });
+        }
+        Ok(())
+    })?;
+    if !missing.is_empty() {
+        note(format!("Note: {} leases that ended later are back, with a TTL of {REVIVED_TTL} s", missing.len()));
+    }
+    rows.extend(missing.into_iter().map(|id| LeaseRow { id, ttl: REVIVED_TTL, remaining: 0 }));
+    Ok(rows.iter().map(|row| (lease_key(row.id).into(), Some(encode_lease(row).into()))).collect())
+}
+
+fn meta(mark: LogPosition, compacted: Option<i64>) -> Edits {
     let place = [(buckets::APPLIED_INDEX, mark.index.0), (buckets::APPLIED_TERM, mark.term.0)];
-    let mut rows = NewRows::from(place.map(|(key, number)| (key.into(), number.to_be_bytes().into())));
-    rows.extend(compacted.map(|main| (buckets::SCHEDULED_COMPACTION.into(), first_of(main).as_slice().into())));
+    let mut rows = Edits::from(place.map(|(key, number)| (key.into(), Some(number.to_be_bytes().into()))));
+    rows.extend(compacted.map(|main| (buckets::SCHEDULED_COMPACTION.into(), Some(first_of(main).as_slice().into()))));
     rows
 }
 
 fn first_of(main: i64) -> RevisionKey {
     RevisionKey::put(Revision { main, sub: 0 })
-}
-
-impl Output<'_> {
-    /// Copies the history, and ends it with an empty row `bump` revisions later, as etcd does.
-    async fn keys(&mut self, mut rows: Cursor<'_, RealFile>, bump: i64) -> Result<i64, ToolError> {
-        let mut revision = 0_i64;
-        while let Some((key, value)) = rows.next().await? {
-            revision = RevisionKey::parse(&key).ok_or_else(|| self.damaged("a row is under no revision"))?.0.main;
-            self.row(&key, &value).await?;
-        }
-        if bump > 0 {
-            revision = revision.checked_add(bump).ok_or_else(|| self.damaged("its revision is near the largest"))?;
-            self.row(first_of(revision).as_slice(), &[]).await?;
-        }
-        Ok(revision)
-    }
-
-    async fn merge(&mut self, mut rows: Cursor<'_, RealFile>, mut new: NewRows) -> Result<(), ToolError> {
-        while let Some((key, value)) = rows.next().await? {
-            let later = new.split_off(&key[..]);
-            self.add(std::mem::replace(&mut new, later)).await?;
-            if !new.contains_key(&key[..]) {
-                self.row(&key, &value).await?;
-            }
-        }
-        self.add(new).await
-    }
-
-    async fn add(&mut self, new: NewRows) -> Result<(), ToolError> {
-        for (key, value) in new {
-            self.row(&key, &value).await?;
-        }
-        Ok(())
-    }
-
-    async fn row(&mut self, key: &[u8], value: &[u8]) -> Result<(), ToolError> {
-        if !self.writer.takes(key) {
-            return Err(self.damaged("rows are out of order"));
-        }
-        self.writer.row(key, value);
-        if WRITE_BYTES <= self.writer.pending_bytes() {
-            self.flush().await?;
-        }
-        Ok(())
-    }
-
-    async fn flush(&mut self) -> Result<(), Fault> {
-        let (offset, pages) = self.writer.take();
-        self.file.write_all_at(&pages, offset).await.map_err(Fault::disk("write", self.path))
-    }
-
-    fn damaged(&self, cause: &str) -> ToolError {
-        refused(self.source, format!("{cause}: the backup is damaged, take another one"))
-    }
 }

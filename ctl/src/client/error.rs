@@ -1,0 +1,117 @@
+//! Why a request failed, in the words of etcd's client, and what to do about it.
+
+use std::fmt;
+
+use detcd_core::reply::Rejected;
+use detcd_server::status;
+use tonic::{Code, Status};
+
+use crate::failure::{Exit, Failure};
+
+#[derive(Debug)]
+pub(crate) enum CallError {
+    /// What a member said.
+    Status(Status),
+    /// The connection broke under the request.
+    Lost(String),
+    /// The time is over; with what stood in the way, if anything is known.
+    Deadline(Option<String>),
+}
+
+/// A part of an error's text, and the next step.
+const HINTS: [(&str, &str); 17] = [
+    ("user name is empty", "authentication is on: give --user NAME, or set ETCDCTL_USER"),
+    ("permission denied", "see what the user may do: detcdctl user get NAME --detail"),
+    ("authentication failed", "check --user and --password; a name with a colon needs both"),
+    ("invalid auth token", "the token has ended, or is of another cluster"),
+    ("root user does not exist", "make one first: detcdctl user add root"),
+    ("database space exceeded", "detcdctl top shows what fills the store; then compaction, defrag and alarm disarm"),
+    ("has been compacted", "ask for a later revision; an older backup may have this one (detcdutl history)"),
+    ("future revision", "detcdctl endpoint status -w fields shows the revision"),
+    ("lease not found", "it has expired or was revoked; ids are hexadecimal, as in detcdctl lease list"),
+    ("member not found", "ids are hexadecimal, as in detcdctl member list"),
+    ("too large", "it is beyond a limit of the member, such as --max-request-bytes"),
+    ("larger than max", "see --max-request-bytes and --max-recv-bytes, and the member's --max-request-bytes"),
+    ("no leader", "more than half of the members must run and reach each other: detcdctl endpoint status"),
+    ("unhealthy cluster", "members must have been connected for five seconds: wait, or start those that are down"),
+    ("in sync with leader", "start the learner, and let it catch up: detcdctl endpoint status --cluster"),
+    ("not supported for learner", "name a voting member in --endpoints"),
+    ("corrupt cluster", "members hold different data: detcdctl alarm list names the one to replace"),
+];
+
+impl CallError {
+    pub(crate) fn is(&self, why: Rejected) -> bool {
+        self.says(status::rejected(why).1)
+    }
+
+    pub(crate) fn is_refused(&self, why: status::Refused) -> bool {
+        self.says(status::refused(why).1)
+    }
+
+    fn says(&self, text: &str) -> bool {
+        matches!(self, Self::Status(status) if status.message() == text)
+    }
+
+    /// Whether another member, or a later moment, may do better.
+    pub(crate) fn is_transient(&self) -> bool {
+        match self {
+            Self::Status(status) => status.code() == Code::Unavailable,
+            Self::Lost(_) => true,
+            Self::Deadline(_) => false,
+        }
+    }
+
+    pub(crate) fn is_unimplemented(&self) -> bool {
+        matches!(self, Self::Status(status) if status.code() == Code::Unimplemented)
+    }
+
+    fn hint(&self) -> Option<String> {
+        let hint = match self {
+            Self::Status(status) => HINTS.iter().find(|(part, _)| status.message().contains(part))?.1,
+            Self::Lost(_) => "the connection broke; a write may have been carried out all the same",
+            Self::Deadline(Some(cause)) => cause,
+            Self::Deadline(None) => {
+                "the member took the request, and may still carry it out; raise --command-timeout, or see whether it has a leader: detcdctl endpoint status"
+            }
+        };
+        Some(hint.to_owned())
+    }
+}
+
+impl From<Status> for CallError {
+    fn from(status: Status) -> Self {
+        // What a member says has no source; what the transport says has.
+        if let Some(source) = std::error::Error::source(&status) {
+            return Self::Lost(root_cause(source));
+        }
+        let Some(sizes) = status.message().strip_prefix("Error, decoded message length too large") else {
+            return Self::Status(status);
+        };
+        let sizes: Vec<&str> = sizes.split(' ').filter(|word| word.parse::<u64>().is_ok()).collect();
+        Self::Status(Status::resource_exhausted(format!(
+            "grpc: received message larger than max ({})",
+            sizes.join(" vs. ")
+        )))
+    }
+}
+
+pub(super) fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
+    std::iter::successors(Some(error), |error| error.source()).last().unwrap_or(error).to_string()
+}
+
+impl fmt::Display for CallError {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Status(status) if status.message().starts_with("etcdserver: ") => out.write_str(status.message()),
+            Self::Status(status) => write!(out, "rpc error: code = {:?} desc = {}", status.code(), status.message()),
+            Self::Lost(cause) => write!(out, "rpc error: code = Unavailable desc = {cause}"),
+            Self::Deadline(_) => out.write_str("context deadline exceeded"),
+        }
+    }
+}
+
+impl From<CallError> for Failure {
+    fn from(error: CallError) -> Self {
+        Self { hint: error.hint(), ..Exit::ERROR.because(error) }
+    }
+}

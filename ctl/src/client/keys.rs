@@ -1,0 +1,72 @@
+//! Ranges of keys: where a prefix ends, and all keys of one, read in bounded pieces.
+
+use std::marker::PhantomData;
+
+use bytes::Bytes;
+use detcd_proto::etcdserverpb as pb;
+use detcd_proto::mvccpb::KeyValue;
+use tonic::Request;
+
+use super::connection::only;
+use super::error::CallError;
+use super::rpc::RANGE_STREAM;
+use super::{Client, Responses, encode};
+
+/// The smallest key; as the end of a range, no end.
+pub(crate) const ZERO: Bytes = Bytes::from_static(b"\0");
+/// Keys that are asked for at once of an etcd that has no streams of ranges.
+const PAGE_KEYS: i64 = 1_000;
+
+/// The first key and the end of all keys that begin so.
+pub(crate) fn prefix_range(prefix: &[u8]) -> (Bytes, Bytes) {
+    let end = match prefix.iter().rposition(|byte| *byte < u8::MAX) {
+        Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat().into(),
+        None => ZERO,
+    };
+    (if prefix.is_empty() { ZERO } else { Bytes::copy_from_slice(prefix) }, end)
+}
+
+pub(crate) fn revision(header: Option<pb::ResponseHeader>) -> i64 {
+    header.unwrap_or_default().revision
+}
+
+impl Client {
+    pub(crate) async fn range_stream(
+        &self,
+        request: &pb::RangeRequest,
+    ) -> Result<Responses<pb::RangeStreamResponse>, CallError> {
+        Ok(Responses(self.open(RANGE_STREAM, Request::new(only(encode(request)))).await?, PhantomData))
+    }
+
+    /// Shows all keys of a prefix as they are now. Answers that revision.
+    pub(crate) async fn scan(
+        &self,
+        prefix: &[u8],
+        mut visit: impl AsyncFnMut(KeyValue) -> Result<(), CallError>,
+    ) -> Result<i64, CallError> {
+        let (key, range_end) = prefix_range(prefix);
+        let now =
+            self.call_patiently(pb::RangeRequest { key: key.clone(), count_only: true, ..Default::default() }).await?;
+        let mut request = pb::RangeRequest { key, range_end, revision: revision(now.header), ..Default::default() };
+        let mut stream = match self.range_stream(&request).await {
+            Err(error) if error.is_unimplemented() => None,
+            opened => Some(opened?),
+        };
+        loop {
+            let kvs = match &mut stream {
+                Some(stream) => stream.next().await?.map(|piece| piece.range_response.unwrap_or_default().kvs),
+                None => {
+                    let page = self.call_patiently(pb::RangeRequest { limit: PAGE_KEYS, ..request.clone() }).await?;
+                    Some(page.kvs).filter(|kvs| !kvs.is_empty())
+                }
+            };
+            let Some(kvs) = kvs else { return Ok(request.revision) };
+            if let Some(last) = kvs.last() {
+                request.key = [&last.key[..], b"\0"].concat().into();
+            }
+            for kv in kvs {
+                visit(kv).await?;
+            }
+        }
+    }
+}

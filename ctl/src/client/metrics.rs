@@ -1,0 +1,64 @@
+//! A member's `/metrics`, and what its clock said with them.
+
+use std::error::Error;
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use http::header::{DATE, HOST};
+use http_body_util::{BodyExt as _, Empty, Limited};
+use hyper_util::rt::TokioIo;
+
+use super::Client;
+use crate::failure::{Exit, Outcome};
+
+const BYTES_MAX: usize = 16 << 20;
+
+pub(crate) struct Metrics {
+    pub(crate) text: String,
+    /// Seconds by which the member's clock is ahead of this one at least; below zero: behind.
+    pub(crate) clock_offset: i64,
+}
+
+impl Client {
+    /// Of the first endpoint.
+    pub(crate) async fn metrics(&self) -> Outcome<Metrics> {
+        let fetched = tokio::time::timeout(self.config.limits.command(), self.fetch_metrics()).await;
+        fetched
+            .unwrap_or_else(|late| Err(late.into()))
+            .map_err(|error| Exit::ERROR.because(format!("cannot read /metrics of {}: {error}", self.name())))
+    }
+
+    async fn fetch_metrics(&self) -> Result<Metrics, Box<dyn Error + Send + Sync>> {
+        let socket = self.config.tls.open(&self.endpoints[0], "http/1.1").await?;
+        let (mut sender, driver) = hyper::client::conn::http1::handshake(TokioIo::new(socket)).await?;
+        tokio::spawn(driver);
+        let request = http::Request::get("/metrics").header(HOST, self.endpoints[0].authority());
+        let asked = SystemTime::now();
+        let response = sender.send_request(request.body(Empty::<Bytes>::new())?).await?;
+        if !response.status().is_success() {
+            return Err(format!("it answers {}", response.status()).into());
+        }
+        let date = response.headers().get(DATE).and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
+        let seconds = |from, to: SystemTime| to.duration_since(from).unwrap_or_default().as_secs().cast_signed();
+        let clock_offset = date.map_or(0, |date| seconds(SystemTime::now(), date) - seconds(date, asked));
+        let body = Limited::new(response.into_body(), BYTES_MAX).collect().await?.to_bytes();
+        Ok(Metrics { text: String::from_utf8_lossy(&body).into_owned(), clock_offset })
+    }
+}
+
+impl Metrics {
+    /// Of a metric without labels.
+    pub(crate) fn value(&self, name: &str) -> Option<f64> {
+        self.text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+    }
+
+    /// Each sample of a metric, with what one of its labels says.
+    pub(crate) fn by_label(&self, name: &str, label: &str) -> Vec<(&str, f64)> {
+        let samples = self.text.lines().filter_map(|line| {
+            let (labels, value) = line.strip_prefix(name)?.strip_prefix('{')?.rsplit_once("} ")?;
+            let said = labels.split(',').find_map(|pair| pair.strip_prefix(label)?.strip_prefix('='))?;
+            Some((said.trim_matches('"'), value.parse().ok()?))
+        });
+        samples.collect()
+    }
+}

@@ -1,0 +1,252 @@
+//! The client: finds a member that answers, logs in, and asks again where that is safe.
+//!
+//! Invariant: a request that changes something is sent again only if a member has said that it did nothing.
+//!
+//! Reading order: [`config`], [`endpoint`], [`tls`], [`connection`], [`rpc`], [`error`], this file. On top of it: [`keys`], [`watcher`], [`session`], [`metrics`].
+
+pub(crate) mod config;
+mod connection;
+pub(crate) mod discovery;
+pub(crate) mod endpoint;
+pub(crate) mod error;
+pub(crate) mod keys;
+pub(crate) mod metrics;
+pub(crate) mod rpc;
+pub(crate) mod session;
+pub(crate) mod tls;
+pub(crate) mod watcher;
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::marker::PhantomData;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use detcd_core::reply::Rejected;
+use detcd_proto::etcdserverpb as pb;
+use detcd_server::status::Refused;
+use futures_util::future::select_all;
+use prost::Message;
+use tokio::sync::Mutex;
+use tokio::time::{sleep, timeout};
+use tonic::metadata::MetadataValue;
+use tonic::{Request, Status, Streaming};
+
+use self::config::{Config, Credentials};
+use self::connection::{Connection, Messages, only};
+use self::endpoint::Endpoint;
+use self::error::CallError;
+use self::rpc::Rpc;
+use crate::failure::{Exit, Outcome};
+use crate::output::note;
+
+/// Between two attempts, and the head start of an endpoint before the next one.
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const ATTEMPTS_MAX: usize = 100;
+/// Who waits this long for a member, which is longer than most commands do, is told why.
+const SILENCE_MAX: Duration = Duration::from_secs(6);
+
+pub(crate) struct Client {
+    pub(crate) config: Rc<Config>,
+    /// At least one.
+    pub(crate) endpoints: Vec<Endpoint>,
+    connection: Mutex<Option<Connection>>,
+    /// The endpoint that the next search begins with.
+    next: Cell<usize>,
+    token: RefCell<Option<String>>,
+    /// Why each endpoint has failed in the search that is under way.
+    obstacles: RefCell<BTreeMap<usize, String>>,
+}
+
+/// What a member answers to one call.
+pub(crate) struct Responses<M>(Streaming<Bytes>, PhantomData<M>);
+
+impl<M: Message + Default> Responses<M> {
+    pub(crate) async fn next(&mut self) -> Result<Option<M>, CallError> {
+        self.0.message().await?.map(decode).transpose()
+    }
+}
+
+fn decode<M: Message + Default>(message: Bytes) -> Result<M, CallError> {
+    M::decode(message).map_err(|error| Status::internal(error.to_string()).into())
+}
+
+fn encode(message: &impl Message) -> Bytes {
+    message.encode_to_vec().into()
+}
+
+impl Client {
+    /// Logs in, if there is a user. Otherwise the first request connects.
+    pub(crate) async fn new(config: Rc<Config>, endpoints: Vec<Endpoint>) -> Outcome<Self> {
+        if endpoints.is_empty() {
+            return Err(Exit::BAD_CONNECTION.because("at least one Endpoint is required in client config"));
+        }
+        let (connection, next, token, obstacles) = Default::default();
+        let client = Self { config, endpoints, connection, next, token, obstacles };
+        let patience = client.config.limits.dial().max(client.config.limits.command());
+        client.within(Some(patience), client.log_in()).await.map_err(|error| Exit::BAD_CONNECTION.instead(error))?;
+        Ok(client)
+    }
+
+    /// Of the first endpoint.
+    pub(crate) fn name(&self) -> &str {
+        &self.endpoints[0].name
+    }
+
+    /// Within `--command-timeout` or its default.
+    pub(crate) async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, CallError> {
+        self.within(Some(self.config.limits.command()), self.call_untimed(request)).await
+    }
+
+    /// Within `--command-timeout` only if that was given: scripts count on these commands to wait for a member.
+    pub(crate) async fn call_patiently<R: Rpc>(&self, request: R) -> Result<R::Response, CallError> {
+        self.within(self.config.limits.command_timeout, self.call_untimed(request)).await
+    }
+
+    pub(crate) async fn call_untimed<R: Rpc>(&self, request: R) -> Result<R::Response, CallError> {
+        decode(Box::pin(self.unary(R::PATH, encode(&request), R::IS_REPEATABLE)).await?)
+    }
+
+    /// For a write of which the caller knows that a second one does no harm.
+    pub(crate) async fn call_idempotent<R: Rpc>(&self, request: R) -> Result<R::Response, CallError> {
+        decode(Box::pin(self.unary(R::PATH, encode(&request), true)).await?)
+    }
+
+    /// One request with many responses.
+    pub(crate) async fn stream<R: Rpc>(&self, request: R) -> Result<Responses<R::Response>, CallError> {
+        Ok(Responses(self.open(R::PATH, Request::new(only(encode(&request)))).await?, PhantomData))
+    }
+
+    pub(crate) async fn within<T, E: From<CallError>>(
+        &self,
+        patience: Option<Duration>,
+        work: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, E> {
+        let done = timeout(patience.unwrap_or(Duration::MAX), work).await;
+        done.unwrap_or_else(|_| Err(CallError::Deadline(self.obstacles()).into()))
+    }
+
+    async fn unary(&self, path: &'static str, message: Bytes, is_repeatable: bool) -> Result<Bytes, CallError> {
+        let (length, most) = (message.len(), self.config.limits.send_max());
+        if most < length {
+            let text = format!("trying to send message larger than max ({length} vs. {most})");
+            return Err(Status::resource_exhausted(text).into());
+        }
+        let can_log_in =
+            matches!(self.config.credentials, Credentials::Password { .. }) && path != pb::AuthenticateRequest::PATH;
+        let mut logins_left = if can_log_in { 3 } else { 0 };
+        for _ in 1..ATTEMPTS_MAX {
+            let error = match self.attempt(path, message.clone()).await {
+                Ok(response) => return Ok(response),
+                Err(error) => error,
+            };
+            self.trace(|| format!("{path}: {error}"));
+            let is_stale =
+                [Rejected::InvalidAuthToken, Rejected::AuthOldRevision, Rejected::UserEmpty].map(|why| error.is(why));
+            if is_stale.contains(&true) && logins_left > 0 {
+                logins_left -= 1;
+                self.log_in().await?;
+            } else if self.is_for_another_member(&error) || is_repeatable && error.is_transient() {
+                self.move_on().await;
+            } else {
+                return Err(error);
+            }
+        }
+        self.attempt(path, message).await
+    }
+
+    fn is_for_another_member(&self, error: &CallError) -> bool {
+        error.is_refused(Refused::Learner) && self.endpoints.len() > 1
+    }
+
+    async fn attempt(&self, path: &'static str, message: Bytes) -> Result<Bytes, CallError> {
+        let mut responses = self.open(path, Request::new(only(message))).await?;
+        let response = responses.message().await?;
+        responses.trailers().await?;
+        response.ok_or_else(|| CallError::Lost("the member gave no response".to_owned()))
+    }
+
+    async fn open(&self, path: &'static str, mut request: Request<Messages>) -> Result<Streaming<Bytes>, CallError> {
+        let connection = Box::pin(self.connection()).await;
+        request.metadata_mut().insert("client-api-version", MetadataValue::from_static("3.7"));
+        if let Some(token) = self.token.borrow().as_ref().filter(|_| path != pb::AuthenticateRequest::PATH) {
+            let token = token.parse().map_err(|_| Status::invalid_argument("the token has a control character"))?;
+            request.metadata_mut().insert("token", token);
+        }
+        self.trace(|| format!("calling {path}"));
+        connection.call(path, request).await
+    }
+
+    pub(crate) async fn log_in(&self) -> Result<(), CallError> {
+        let token = match &self.config.credentials {
+            Credentials::None => None,
+            Credentials::Token(token) => Some(token.clone()),
+            Credentials::Password { name, password } => {
+                match self
+                    .call_untimed(pb::AuthenticateRequest { name: name.clone(), password: password.clone() })
+                    .await
+                {
+                    Err(error) if error.is(Rejected::AuthNotEnabled) => None,
+                    answer => Some(answer?.token),
+                }
+            }
+        };
+        self.token.replace(token);
+        Ok(())
+    }
+
+    /// Has the next request go to the next member, after a pause. Calls that are under way keep their connection.
+    pub(crate) async fn move_on(&self) {
+        self.connection.lock().await.take();
+        sleep(RETRY_PAUSE).await;
+    }
+
+    /// Waits until some member answers.
+    async fn connection(&self) -> Connection {
+        let mut current = self.connection.lock().await;
+        if let Some(connection) = current.as_ref().filter(|connection| connection.is_open()) {
+            return connection.clone();
+        }
+        let (first, count) = (self.next.get(), self.endpoints.len());
+        let mut search = select_all((0..count).map(|turn| Box::pin(self.reach((first + turn) % count, turn))));
+        let (connection, turn, _) = match timeout(SILENCE_MAX, &mut search).await {
+            Ok(found) => found,
+            Err(_) => {
+                note(format!("Still waiting: {}", self.obstacles().unwrap_or_default()));
+                search.await
+            }
+        };
+        self.next.set((first + turn + 1) % count);
+        self.obstacles.take();
+        current.insert(connection).clone()
+    }
+
+    async fn reach(&self, place: usize, turn: usize) -> Connection {
+        for _ in 0..turn {
+            sleep(RETRY_PAUSE).await;
+        }
+        let endpoint = &self.endpoints[place];
+        self.obstacles.borrow_mut().insert(place, format!("{} has not answered", endpoint.name));
+        let mut pause = RETRY_PAUSE;
+        loop {
+            self.trace(|| format!("connecting to {}", endpoint.name));
+            match Connection::open(endpoint, &self.config).await {
+                Ok(connection) => return connection,
+                Err(cause) => self.obstacles.borrow_mut().insert(place, cause),
+            };
+            sleep(pause).await;
+            pause = (2 * pause).min(Duration::from_secs(1));
+        }
+    }
+
+    fn obstacles(&self) -> Option<String> {
+        self.obstacles.borrow().values().cloned().reduce(|all, next| all + "\n      " + &next)
+    }
+
+    fn trace(&self, line: impl FnOnce() -> String) {
+        if self.config.is_traced {
+            note(line());
+        }
+    }
+}

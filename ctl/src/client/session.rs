@@ -1,0 +1,127 @@
+//! A lease that is kept alive, and the place in a queue that hangs on it: what locks and elections are made of.
+//!
+//! The keys are those of etcd's clients and of the Lock service, so all of them exclude each other. The client waits by itself: a member takes the place away from a call whose connection breaks.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use detcd_core::reply::Rejected;
+use detcd_proto::etcdserverpb as pb;
+use pb::compare::{CompareTarget, TargetUnion};
+use pb::range_request::{SortOrder, SortTarget};
+use pb::request_op::Request;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use super::Client;
+use super::keys::{prefix_range, revision};
+use super::watcher::Watcher;
+use crate::failure::{Exit, Outcome};
+
+/// Renews a lease, and shows each answer. Returns once it is gone, or may be.
+pub(crate) async fn keep_alive(
+    client: &Client,
+    id: i64,
+    mut ttl: Duration,
+    mut renewed: impl FnMut(&pb::LeaseKeepAliveResponse) -> Outcome,
+) -> Outcome {
+    let mut end = Instant::now() + ttl;
+    loop {
+        // The member counts from some moment after this one.
+        let asked = Instant::now();
+        let Ok(answer) = timeout_at(end, renew(client, id, ttl / 3)).await else { return Ok(()) };
+        let Some(answer) = answer? else { continue };
+        if answer.ttl <= 0 {
+            return Ok(());
+        }
+        renewed(&answer)?;
+        ttl = Duration::from_secs(answer.ttl.unsigned_abs());
+        end = asked + ttl;
+        sleep(ttl / 3).await;
+    }
+}
+
+/// `None`: another member is to be asked.
+async fn renew(client: &Client, id: i64, patience: Duration) -> Outcome<Option<pb::LeaseKeepAliveResponse>> {
+    match timeout(patience, client.call_untimed(pb::LeaseKeepAliveRequest { id })).await {
+        Ok(Ok(answer)) => return Ok(Some(answer)),
+        Ok(Err(error)) if !error.is_transient() => return Err(error.into()),
+        Ok(Err(_)) | Err(_) => client.move_on().await,
+    }
+    Ok(None)
+}
+
+pub(crate) struct Session<'a> {
+    client: &'a Client,
+    lease: i64,
+    ttl: Duration,
+}
+
+impl<'a> Session<'a> {
+    pub(crate) async fn new(client: &'a Client, ttl: i64) -> Outcome<Self> {
+        let granted = client.call_patiently(pb::LeaseGrantRequest { ttl, id: 0 }).await?;
+        Ok(Self { client, lease: granted.id, ttl: Duration::from_secs(granted.ttl.unsigned_abs()) })
+    }
+
+    /// Keeps the session alive for as long as it is awaited. Returns when it is lost.
+    pub(crate) async fn keep_alive(&self) -> Outcome {
+        keep_alive(self.client, self.lease, self.ttl, |_| Ok(())).await
+    }
+
+    /// Waits until nobody is before this session in the queue of `name`. Answers its key as it is then.
+    pub(crate) async fn acquire(&self, name: &[u8], value: Bytes) -> Outcome<pb::RangeResponse> {
+        let prefix = [name, b"/"].concat();
+        let key = Bytes::from([&prefix, format!("{:x}", self.lease).as_bytes()].concat());
+        let is_absent = pb::Compare {
+            key: key.clone(),
+            target: CompareTarget::Create.into(),
+            target_union: Some(TargetUnion::CreateRevision(0)),
+            ..Default::default()
+        };
+        let put =
+            Request::RequestPut(pb::PutRequest { key: key.clone(), value, lease: self.lease, ..Default::default() });
+        let success = vec![pb::RequestOp { request: Some(put) }];
+        self.client.call_idempotent(pb::TxnRequest { compare: vec![is_absent], success, failure: Vec::new() }).await?;
+        let created = self.own_key(&key).await?.kvs[0].create_revision;
+        self.wait_for_those_before(&prefix, created).await?;
+        self.own_key(&key).await
+    }
+
+    async fn own_key(&self, key: &Bytes) -> Outcome<pb::RangeResponse> {
+        let found = self.client.call_untimed(pb::RangeRequest { key: key.clone(), ..Default::default() }).await?;
+        if found.kvs.is_empty() { Err(Exit::ERROR.because("mutex: session is expired")) } else { Ok(found) }
+    }
+
+    async fn wait_for_those_before(&self, prefix: &[u8], created: i64) -> Outcome {
+        let (key, range_end) = prefix_range(prefix);
+        let newest_before = pb::RangeRequest {
+            key,
+            range_end,
+            max_create_revision: created - 1,
+            sort_target: SortTarget::Create.into(),
+            sort_order: SortOrder::Descend.into(),
+            limit: 1,
+            ..Default::default()
+        };
+        loop {
+            let mut found = self.client.call_untimed(newest_before.clone()).await?;
+            let Some(before) = found.kvs.pop() else { return Ok(()) };
+            let next = pb::WatchCreateRequest {
+                key: before.key,
+                start_revision: revision(found.header) + 1,
+                ..Default::default()
+            };
+            match Watcher::new(self.client, next).events().await {
+                Err(error) if !error.is(Rejected::Compacted) => return Err(error.into()),
+                Ok(_) | Err(_) => {}
+            }
+        }
+    }
+
+    /// Gives up the lease, and the place with it.
+    pub(crate) async fn close(self) -> Outcome {
+        match self.client.call(pb::LeaseRevokeRequest { id: self.lease }).await {
+            Err(error) if !error.is(Rejected::LeaseNotFound) => Err(error.into()),
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+}

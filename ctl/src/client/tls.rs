@@ -1,0 +1,83 @@
+//! The client's side of TLS. It takes the same files as a member does.
+
+use std::cell::OnceCell;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use detcd_server::config::tls::{KeyFiles, PortTls, Protocol};
+use detcd_server::tls::files::{self, Unusable};
+use detcd_server::tls::{crypto, verify::Verifier};
+use rustls::ClientConfig;
+use rustls::pki_types::ServerName;
+use rustls::sign::SingleCertAndKey;
+use tokio_rustls::TlsConnector;
+
+use super::endpoint::{Endpoint, Socket};
+use crate::failure::{Exit, Outcome};
+
+#[derive(Default, Eq, PartialEq)]
+pub(crate) struct TlsOptions {
+    pub(crate) identity: Option<KeyFiles>,
+    /// `None`: those whom the system trusts.
+    pub(crate) trusted: Option<PathBuf>,
+    /// What certificates must name in place of the endpoint's host.
+    pub(crate) server_name: Option<String>,
+    pub(crate) is_required: bool,
+    pub(crate) skips_verification: bool,
+}
+
+pub(crate) struct Tls {
+    options: TlsOptions,
+    /// Made when it is needed: the system's authorities take longer to read than a put takes.
+    config: OnceCell<ClientConfig>,
+}
+
+impl Tls {
+    pub(crate) fn new(options: TlsOptions) -> Outcome<Self> {
+        let tls = Self { options, config: OnceCell::new() };
+        if tls.is_asked_for() {
+            tls.config().map_err(|error| Exit::BAD_ARGUMENTS.because(&error).hint(error.hint))?;
+        }
+        Ok(tls)
+    }
+
+    fn is_asked_for(&self) -> bool {
+        self.options != TlsOptions::default()
+    }
+
+    pub(super) fn is_used_for(&self, endpoint: &Endpoint) -> bool {
+        endpoint.is_secure.unwrap_or_else(|| self.is_asked_for())
+    }
+
+    fn config(&self) -> Result<&ClientConfig, Unusable> {
+        if let Some(config) = self.config.get() {
+            return Ok(config);
+        }
+        let verifier = match self.options.skips_verification {
+            true => Verifier::of_anybody(),
+            false => Verifier::new(&PortTls { trusted: self.options.trusted.clone(), ..PortTls::default() })?.0,
+        };
+        let builder = ClientConfig::builder_with_provider(crypto::provider(&Protocol::default()));
+        let builder = builder.with_safe_default_protocol_versions().expect("each version has ciphers");
+        let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
+        let config = match self.options.identity.as_ref().map(files::identity).transpose()? {
+            Some(own) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own.certified))),
+            None => builder.with_no_client_auth(),
+        };
+        Ok(self.config.get_or_init(|| config))
+    }
+
+    /// A socket on which `protocol` can be spoken, by TLS where that is used.
+    pub(super) async fn open(&self, endpoint: &Endpoint, protocol: &str) -> io::Result<Box<dyn Socket>> {
+        let socket = endpoint.open().await?;
+        if !self.is_used_for(endpoint) {
+            return Ok(socket);
+        }
+        let mut config = self.config().map_err(io::Error::other)?.clone();
+        config.alpn_protocols = vec![protocol.into()];
+        let name = self.options.server_name.clone().unwrap_or_else(|| endpoint.host().to_owned());
+        let name = ServerName::try_from(name).map_err(io::Error::other)?;
+        Ok(Box::new(TlsConnector::from(Arc::new(config)).connect(name, socket).await?))
+    }
+}

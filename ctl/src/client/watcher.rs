@@ -1,0 +1,116 @@
+//! A watcher that outlives connections and members: it goes on behind the last revision that it has told.
+
+use std::marker::PhantomData;
+
+use detcd_core::reply::Rejected;
+use detcd_proto::etcdserverpb as pb;
+use detcd_server::status::{self, Refused};
+use futures_util::{StreamExt as _, stream};
+use pb::watch_request::RequestUnion;
+use tokio::sync::watch;
+use tokio_stream::wrappers::WatchStream;
+use tonic::metadata::MetadataValue;
+use tonic::{Request, Status};
+
+use super::error::CallError;
+use super::keys::{prefix_range, revision};
+use super::rpc::Rpc as _;
+use super::{Client, Responses, encode};
+
+pub(crate) struct Watcher<'a> {
+    client: &'a Client,
+    request: pb::WatchCreateRequest,
+    responses: Option<Responses<pb::WatchResponse>>,
+    /// If so, its token may be over by now.
+    has_failed: bool,
+    /// Each change of it asks the member how far the watcher is.
+    progress: Option<watch::Receiver<()>>,
+}
+
+impl<'a> Watcher<'a> {
+    pub(crate) const fn new(client: &'a Client, request: pb::WatchCreateRequest) -> Self {
+        Self { client, request, responses: None, has_failed: false, progress: None }
+    }
+
+    pub(crate) fn of_prefix(client: &'a Client, prefix: &[u8], start_revision: i64) -> Self {
+        let (key, range_end) = prefix_range(prefix);
+        // With reports of progress a quiet watcher does not resume from before a compaction.
+        Self::new(
+            client,
+            pb::WatchCreateRequest { key, range_end, start_revision, progress_notify: true, ..Default::default() },
+        )
+    }
+
+    pub(crate) fn with_progress(self, progress: watch::Receiver<()>) -> Self {
+        Self { progress: Some(progress), ..self }
+    }
+
+    /// The next response but that of its creation. After an error it may be asked again.
+    pub(crate) async fn next(&mut self) -> Result<pb::WatchResponse, CallError> {
+        loop {
+            match self.receive().await {
+                Ok(response) if response.created && !response.canceled => {}
+                Ok(response) => return Ok(response),
+                Err(error) => {
+                    (self.responses, self.has_failed) = (None, true);
+                    let goes_on = error.is_transient() || self.client.is_for_another_member(&error);
+                    if !goes_on || error.is_refused(Refused::NoLeader) {
+                        return Err(error);
+                    }
+                    self.client.move_on().await;
+                }
+            }
+        }
+    }
+
+    /// The next changes, however long the cluster has no leader. The watcher's end is an error.
+    pub(crate) async fn events(&mut self) -> Result<Vec<detcd_proto::mvccpb::Event>, CallError> {
+        loop {
+            match self.next().await {
+                Ok(response) if response.canceled => return Err(why_canceled(&response)),
+                Ok(response) if response.events.is_empty() => {}
+                Ok(response) => return Ok(response.events),
+                Err(error) if error.is_transient() => self.client.move_on().await,
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    async fn receive(&mut self) -> Result<pb::WatchResponse, CallError> {
+        let responses = match &mut self.responses {
+            Some(responses) => responses,
+            None => self.responses.insert(self.open().await?),
+        };
+        let response =
+            responses.next().await?.ok_or_else(|| CallError::Lost("the member ended the watch".to_owned()))?;
+        let told = match response.events.last().and_then(|event| event.kv.as_ref()) {
+            Some(last) => last.mod_revision,
+            // The past is still to come.
+            None if response.created && self.request.start_revision != 0 => return Ok(response),
+            None => revision(response.header),
+        };
+        self.request.start_revision = self.request.start_revision.max(told + 1);
+        Ok(response)
+    }
+
+    async fn open(&self) -> Result<Responses<pb::WatchResponse>, CallError> {
+        if self.has_failed {
+            self.client.log_in().await?;
+        }
+        let progress = stream::iter(self.progress.clone()).flat_map(WatchStream::from_changes);
+        let requests = stream::iter([RequestUnion::CreateRequest(self.request.clone())])
+            .chain(progress.map(|()| RequestUnion::ProgressRequest(pb::WatchProgressRequest {})))
+            .map(|request| encode(&pb::WatchRequest { request_union: Some(request) }));
+        let mut request = Request::new(requests.boxed());
+        // A member that is cut off would stay silent for ever.
+        request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+        Ok(Responses(self.client.open(pb::WatchRequest::PATH, request).await?, PhantomData))
+    }
+}
+
+pub(crate) fn why_canceled(response: &pb::WatchResponse) -> CallError {
+    CallError::Status(match response.compact_revision {
+        0 => Status::failed_precondition(&response.cancel_reason),
+        _ => status::status(status::rejected(Rejected::Compacted)),
+    })
+}

@@ -1,0 +1,93 @@
+//! Command lines as etcd's tools read them, and the commands that both tools have.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt as _;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::builder::BoolishValueParser;
+use clap::error::{ContextKind, ErrorKind};
+use clap::{ArgAction, Command, Subcommand};
+use clap_complete::Shell;
+use detcd_server::flags::value::parse_duration;
+
+use crate::failure::{Exit, Failure, Outcome};
+use crate::output::{print, print_line};
+
+/// An argument that need not be text: a key or a value.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Word(pub(crate) Bytes);
+
+impl From<OsString> for Word {
+    fn from(word: OsString) -> Self {
+        Self(word.into_vec().into())
+    }
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum About {
+    /// Prints the version.
+    Version,
+    /// Prints a script with which a shell completes commands and flags.
+    Completion { shell: Shell },
+    /// Writes the manual pages into a directory.
+    #[command(hide = true)]
+    Manual { directory: PathBuf },
+}
+
+impl About {
+    pub(crate) fn run(self, mut tool: Command) -> Outcome {
+        let name = tool.get_name().to_owned();
+        match self {
+            Self::Version => print_line(format!("{name} version: {}\nAPI version: 3.7", env!("CARGO_PKG_VERSION"))),
+            Self::Completion { shell } => {
+                let mut script = Vec::new();
+                clap_complete::generate(shell, &mut tool, name, &mut script);
+                print(&script)
+            }
+            Self::Manual { directory } => clap_mangen::generate_to(tool, &directory)
+                .map_err(|error| Exit::IO.because(format!("{}: {error}", directory.display()))),
+        }
+    }
+}
+
+/// Lets a command take what Go's parser takes: beginnings of commands, `--switch=false`, a flag twice, values that begin with a dash.
+pub(crate) fn lenient(command: Command) -> Command {
+    let command = command.infer_subcommands(true).args_override_self(true);
+    command.mut_subcommands(lenient).mut_args(|argument| match argument.get_action() {
+        ArgAction::SetTrue => {
+            let is_off = argument.get_default_values().is_empty();
+            let switch = if is_off { argument.default_value("false").hide_default_value(true) } else { argument };
+            let switch = switch.action(ArgAction::Set).num_args(0..=1).require_equals(true).value_name("BOOL");
+            switch.default_missing_value("true").value_parser(BoolishValueParser::new()).hide_possible_values(true)
+        }
+        _ if argument.is_positional() => argument,
+        _ => argument.allow_hyphen_values(true),
+    })
+}
+
+/// What comes of a command line that asks for help, or cannot be read. `bad_flag` is for wrong flags and commands.
+pub(crate) fn refusal(error: &clap::Error, bad_flag: Exit) -> Failure {
+    let text = error.render().to_string();
+    let is_about_flag = error.get(ContextKind::InvalidArg).is_some_and(|name| name.to_string().starts_with('-'));
+    let exit = match error.kind() {
+        ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {
+            return print(text.as_bytes()).err().unwrap_or_else(|| Exit::SUCCESS.silently());
+        }
+        ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
+            return Exit::BAD_ARGUMENTS.because(format!("a command is missing\n\n{}", text.trim_end()));
+        }
+        ErrorKind::MissingRequiredArgument | ErrorKind::ArgumentConflict => Exit::BAD_ARGUMENTS,
+        ErrorKind::InvalidSubcommand => bad_flag,
+        _ if is_about_flag => bad_flag,
+        _ => Exit::BAD_ARGUMENTS,
+    };
+    exit.because(text.trim_start_matches("error: ").trim_end())
+}
+
+/// A time as Go writes it.
+pub(crate) fn duration(text: &str) -> Result<Duration, String> {
+    let nanos = parse_duration(text.trim()).map_err(|cause| format!("{cause}; write it like 500ms, 5s or 1m30s"))?;
+    u64::try_from(nanos).map(Duration::from_nanos).map_err(|_| "it is below zero".to_owned())
+}

@@ -1,0 +1,225 @@
+//! `check`: etcdctl's two loads, with its sizes and its marks for passing.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::{Args, Subcommand};
+use detcd_proto::etcdserverpb as pb;
+use futures_util::future::{join_all, try_join_all};
+use tokio::time::{Instant, sleep_until};
+
+use super::Context;
+use super::process::Interrupt;
+use crate::client::Client;
+use crate::client::keys::{prefix_range, revision};
+use crate::failure::{Exit, Outcome};
+use crate::output::print_line;
+use crate::output::progress::Progress;
+
+/// So that the largest load stays below the usual limit of open files.
+const WRITERS_PER_CONNECTION: usize = 5;
+const PERF_SECONDS: u32 = 60;
+
+/// Puts load on the cluster, judges it, and deletes what it wrote.
+#[derive(Subcommand)]
+pub(super) enum Check {
+    /// Writes for a minute, at 150, 1000, 8000 or 15000 puts a second.
+    Perf {
+        /// Where it writes. There must be no keys yet.
+        #[arg(long, default_value = "/etcdctl-check-perf/")]
+        prefix: String,
+        #[command(flatten)]
+        options: LoadOptions,
+    },
+    /// Writes 10 MB, 100 MB, 1 GB or 3 GB, and tells how much memory the first endpoint took for it.
+    Datascale {
+        /// Where it writes. There must be no keys yet.
+        #[arg(long, default_value = "/etcdctl-check-datascale/")]
+        prefix: String,
+        #[command(flatten)]
+        options: LoadOptions,
+    },
+}
+
+#[derive(Args)]
+pub(super) struct LoadOptions {
+    /// The size: s, m, l or xl.
+    #[arg(long, default_value = "s")]
+    load: String,
+    /// Afterwards compacts the history of all keys.
+    #[arg(long)]
+    auto_compact: bool,
+    /// Afterwards defragments the endpoints.
+    #[arg(long)]
+    auto_defrag: bool,
+}
+
+struct Load<'a> {
+    prefix: &'a str,
+    writers: usize,
+    puts: u32,
+    /// The time over which they are spread, and after which they end; `None` for as fast as it goes.
+    time: Option<Duration>,
+    key_bytes: usize,
+    value: Bytes,
+}
+
+/// Of the puts that were done, in seconds.
+#[derive(Default)]
+struct Results {
+    count: f64,
+    sum: f64,
+    squares: f64,
+    slowest: f64,
+    elapsed: f64,
+    errors: BTreeMap<String, u64>,
+}
+
+impl Check {
+    pub(super) async fn run(self, context: &Context) -> Outcome {
+        let (Self::Perf { prefix, options } | Self::Datascale { prefix, options }) = &self;
+        let (writers, rate, keys) = match options.load.to_lowercase().as_str() {
+            "s" | "small" => (50, 150, 10_000),
+            "m" | "medium" => (200, 1_000, 100_000),
+            "l" | "large" => (500, 8_000, 1_000_000),
+            "xl" | "xlarge" => (1_000, 15_000, 3_000_000),
+            _ => {
+                return Err(Exit::UNSUPPORTED
+                    .because(format!("unknown load option {}", options.load))
+                    .hint("write s, m, l or xl"));
+            }
+        };
+        let (client, (key, range_end)) = (context.client().await?, prefix_range(prefix.as_bytes()));
+        if client.call(pb::RangeRequest { key, range_end, count_only: true, ..Default::default() }).await?.count > 0 {
+            return Err(Exit::INVALID_INPUT
+                .because(format!("prefix {prefix:?} has keys"))
+                .hint("delete them, or name another --prefix"));
+        }
+        let load = Load { prefix, writers, puts: keys, time: None, key_bytes: 512, value: vec![0; 512].into() };
+        let judging = async {
+            match self {
+                Self::Perf { .. } => perf(context, load, rate).await,
+                Self::Datascale { .. } => datascale(context, &client, load).await,
+            }
+        };
+        let mut interrupt = Interrupt::listen()?;
+        let verdict = interrupt.cancels(judging).await;
+        let cleaned = interrupt.cancels(options.clean_up(context, &client, prefix)).await;
+        let (lines, has_passed) = verdict?;
+        print_line(lines.join("\n"))?;
+        cleaned?;
+        if has_passed { Ok(()) } else { Err(Exit::ERROR.silently()) }
+    }
+}
+
+async fn perf(context: &Context, load: Load<'_>, rate: u32) -> Outcome<(Vec<String>, bool)> {
+    let time = Some(Duration::from_secs(PERF_SECONDS.into()));
+    let results = Load { puts: rate * PERF_SECONDS, time, key_bytes: 256, value: vec![0; 1024].into(), ..load }
+        .run(context)
+        .await?;
+    let (reached, count, slowest) = (results.count / results.elapsed, results.count.max(1.0), results.slowest);
+    let deviation = (results.squares / count - (results.sum / count).powi(2)).max(0.0).sqrt();
+    let (mut lines, mut has_passed) = (results.error_lines(), results.errors.is_empty());
+    let mut judge = |is_good: bool, good: &str, bad: &str, figure: String| {
+        lines.push(format!("{} {figure}", if is_good { good } else { bad }));
+        has_passed &= is_good;
+    };
+    judge(
+        reached > 0.9 * f64::from(rate),
+        "PASS: Throughput is",
+        "FAIL: Throughput too low:",
+        format!("{reached:.0} writes/s"),
+    );
+    judge(slowest <= 0.5, "PASS: Slowest request took", "Slowest request took too long:", format!("{slowest:.6}s"));
+    judge(deviation <= 0.1, "PASS: Stddev is", "Stddev too high:", format!("{deviation:.6}s"));
+    lines.push(if has_passed { "PASS" } else { "FAIL" }.to_owned());
+    Ok((lines, has_passed))
+}
+
+async fn datascale(context: &Context, client: &Client, load: Load<'_>) -> Outcome<(Vec<String>, bool)> {
+    const MEMORY: &str = "process_resident_memory_bytes";
+    let memory = async || {
+        client.metrics().await?.value(MEMORY).ok_or_else(|| Exit::ERROR.because(format!("the member has no {MEMORY}")))
+    };
+    let (before, Load { puts, writers, .. }) = (memory().await?, &load);
+    print_line(format!(
+        "Start data scale check for work load [{puts} key-value pairs, 1024 bytes per key-value, {writers} concurrent clients]."
+    ))?;
+    let results = load.run(context).await?;
+    if !results.errors.is_empty() {
+        return Ok((results.error_lines(), false));
+    }
+    let megabytes = (memory().await? - before) / f64::from(1 << 20);
+    Ok((vec![format!("PASS: Approximate system memory used : {megabytes:.2} MB.")], true))
+}
+
+impl Load<'_> {
+    async fn run(&self, context: &Context) -> Outcome<Results> {
+        let connecting = (0..self.writers / WRITERS_PER_CONNECTION).map(|turn| {
+            let mut endpoints = context.endpoints.clone();
+            endpoints.rotate_left(turn % context.endpoints.len());
+            Client::new(context.config.clone(), endpoints)
+        });
+        let clients = try_join_all(connecting).await?;
+        let (results, next, began) = (RefCell::default(), Cell::new(0), Instant::now());
+        let writing =
+            clients.iter().cycle().take(self.writers).map(|client| self.write(client, began, &next, &results));
+        Progress::new("writing").during(join_all(writing)).await;
+        Ok(Results { elapsed: began.elapsed().as_secs_f64(), ..results.take() })
+    }
+
+    async fn write(&self, client: &Client, began: Instant, next: &Cell<u32>, results: &RefCell<Results>) {
+        while next.get() < self.puts && self.time.is_none_or(|time| began.elapsed() < time) {
+            let number = next.replace(next.get() + 1);
+            if let Some(time) = self.time {
+                sleep_until(began + time * number / self.puts).await;
+            }
+            // Reversed, so that keys do not come in their order.
+            let key = format!("{}{:-<width$x}", self.prefix, number.reverse_bits(), width = self.key_bytes).into();
+            let asked = Instant::now();
+            let done = client.call(pb::PutRequest { key, value: self.value.clone(), ..Default::default() }).await;
+            let (mut results, took) = (results.borrow_mut(), asked.elapsed().as_secs_f64());
+            match done {
+                Ok(_) => results.add(took),
+                Err(error) => *results.errors.entry(error.to_string()).or_default() += 1,
+            }
+        }
+    }
+}
+
+impl Results {
+    fn add(&mut self, seconds: f64) {
+        self.count += 1.0;
+        self.sum += seconds;
+        self.squares += seconds * seconds;
+        self.slowest = self.slowest.max(seconds);
+    }
+
+    fn error_lines(&self) -> Vec<String> {
+        let head = (!self.errors.is_empty()).then(|| "FAIL: too many errors".to_owned());
+        head.into_iter()
+            .chain(self.errors.iter().map(|(error, count)| format!("FAIL: ERROR({error}) -> {count}")))
+            .collect()
+    }
+}
+
+impl LoadOptions {
+    async fn clean_up(&self, context: &Context, client: &Client, prefix: &str) -> Outcome {
+        let (key, range_end) = prefix_range(prefix.as_bytes());
+        let revision =
+            revision(client.call_patiently(pb::DeleteRangeRequest { key, range_end, prev_kv: false }).await?.header);
+        if self.auto_compact {
+            print_line(format!("Compacting with revision {revision}"))?;
+            client.call_patiently(pb::CompactionRequest { revision, physical: true }).await?;
+            print_line(format!("Compacted with revision {revision}"))?;
+        }
+        for endpoint in context.endpoints.iter().filter(|_| self.auto_defrag) {
+            print_line(format!("Defragmenting {:?}", endpoint.name))?;
+            context.client_of(endpoint).await?.call_patiently(pb::DefragmentRequest {}).await?;
+            print_line(format!("Defragmented {:?}", endpoint.name))?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,38 @@
+//! `defrag`.
+
+use std::time::Instant;
+
+use clap::Args;
+use detcd_proto::etcdserverpb as pb;
+
+use super::Context;
+use crate::failure::{Exit, Failure, Outcome};
+use crate::output::progress::Progress;
+use crate::output::{print_line, text};
+
+/// Has members give back the room that compactions have freed, one after the other.
+#[derive(Args)]
+pub(super) struct Defrag {
+    /// All members of the cluster, not only the endpoints.
+    #[arg(long)]
+    cluster: bool,
+}
+
+impl Defrag {
+    pub(super) async fn run(self, context: &Context) -> Outcome {
+        let mut outcome = Ok(());
+        for endpoint in context.endpoints(self.cluster).await? {
+            let (client, began) = (context.client_of(&endpoint).await?, Instant::now());
+            let done = Progress::new("defragmenting").during(client.call(pb::DefragmentRequest {})).await;
+            let what = format!("etcd member[{}]. took {}", endpoint.name, text::duration(began.elapsed()));
+            match done {
+                Ok(_) => print_line(format!("Finished defragmenting {what}"))?,
+                Err(error) => {
+                    Failure::from(error).context(format!("Failed to defragment {what}.")).tell();
+                    outcome = Err(Exit::ERROR.silently());
+                }
+            }
+        }
+        outcome
+    }
+}

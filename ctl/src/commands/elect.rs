@@ -1,0 +1,78 @@
+//! `elect`.
+
+use bytes::Bytes;
+use clap::Args;
+use detcd_proto::etcdserverpb as pb;
+use pb::range_request::{SortOrder, SortTarget};
+
+use super::lock::{Claim, SESSION_TTL};
+use super::process::Interrupt;
+use super::{Context, get};
+use crate::client::keys::{prefix_range, revision};
+use crate::client::watcher::Watcher;
+use crate::command_line::Word;
+use crate::failure::{Exit, Outcome};
+
+/// Stands in an election and leads until Ctrl-C, or watches who leads.
+#[derive(Args)]
+pub(super) struct Elect {
+    /// The election.
+    name: Word,
+    /// What others are told while this one leads.
+    proposal: Option<Word>,
+    /// Only prints each leader.
+    #[arg(short, long)]
+    listen: bool,
+}
+
+impl Elect {
+    pub(super) async fn run(self, context: &Context) -> Outcome {
+        let name = self.name.0;
+        match (self.proposal, self.listen) {
+            (None, false) => Err(Exit::BAD_ARGUMENTS.because("no proposal argument but -l not set")),
+            (Some(_), true) => Err(Exit::BAD_ARGUMENTS.because("proposal given but -l is set")),
+            (Some(Word(value)), false) => {
+                Claim { name, value, ttl: SESSION_TTL, program: Vec::new(), expired: "elect: session expired" }
+                    .run(context)
+                    .await
+            }
+            (None, true) => {
+                let mut interrupt = Interrupt::listen()?;
+                tokio::select! {
+                    failed = observe(context, &name) => failed,
+                    () = interrupt.wait() => Ok(()),
+                }
+            }
+        }
+    }
+}
+
+/// The leader is the oldest key of the election. All candidates are followed, so that no short reign is missed.
+async fn observe(context: &Context, name: &Bytes) -> Outcome {
+    let (client, prefix) = (context.client().await?, [name, &b"/"[..]].concat());
+    let (key, range_end) = prefix_range(&prefix);
+    let (sort_target, sort_order) = (SortTarget::Create.into(), SortOrder::Ascend.into());
+    let found = client
+        .call_patiently(pb::RangeRequest { key, range_end, sort_target, sort_order, ..Default::default() })
+        .await?;
+    let print = |revision, leader| {
+        let header = found.header.map(|header| pb::ResponseHeader { revision, ..header });
+        get::print(context.printer, &pb::RangeResponse { header, kvs: vec![leader], ..Default::default() })
+    };
+    let (mut queue, now) = (found.kvs, revision(found.header));
+    queue.first().map_or(Ok(()), |leader| print(now, leader.clone()))?;
+    let mut watcher = Watcher::of_prefix(&client, &prefix, now + 1);
+    loop {
+        let changes: Vec<_> = watcher.events().await?.into_iter().filter_map(|event| event.kv).collect();
+        for at_once in changes.chunk_by(|one, next| one.mod_revision == next.mod_revision) {
+            let before = queue.first().cloned();
+            queue.retain(|candidate| at_once.iter().all(|changed| changed.key != candidate.key));
+            // A key that was deleted has no version.
+            queue.extend(at_once.iter().filter(|changed| changed.version > 0).cloned());
+            queue.sort_by_key(|candidate| candidate.create_revision);
+            if let Some(leader) = queue.first().filter(|leader| before.as_ref() != Some(leader)) {
+                print(at_once[0].mod_revision, leader.clone())?;
+            }
+        }
+    }
+}

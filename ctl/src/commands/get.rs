@@ -1,0 +1,178 @@
+//! `get`.
+
+use clap::Args;
+use detcd_proto::etcdserverpb as pb;
+use pb::range_request::{SortOrder, SortTarget};
+
+use super::key_range::KeyRange;
+use super::{Context, input};
+use crate::client::Client;
+use crate::command_line::Word;
+use crate::failure::{Exit, Outcome};
+use crate::output::fields::Fields;
+use crate::output::{Format, Printer};
+
+/// Reads a key, or a range of keys. A terminal is shown JSON and objects of Kubernetes readably.
+#[derive(Args)]
+pub(super) struct Get {
+    #[command(flatten)]
+    range: KeyRange,
+    #[arg(hide = true)]
+    extra: Vec<Word>,
+    /// l: linearizable, confirmed by the cluster. s: serializable, what the member has.
+    #[arg(long, default_value = "l")]
+    consistency: String,
+    /// ASCEND or DESCEND.
+    #[arg(long)]
+    order: Option<String>,
+    /// KEY, CREATE, MODIFY, VALUE or VERSION.
+    #[arg(long)]
+    sort_by: Option<String>,
+    /// At most so many keys; 0 for all.
+    #[arg(long, default_value_t = 0)]
+    limit: i64,
+    /// The keys as they were at this revision; 0 for now.
+    #[arg(long, default_value_t = 0)]
+    rev: i64,
+    /// Leaves the values out.
+    #[arg(long)]
+    keys_only: bool,
+    /// Only counts the keys. Needs -w fields.
+    #[arg(long)]
+    count_only: bool,
+    /// Leaves the keys out.
+    #[arg(long)]
+    print_value_only: bool,
+    #[command(flatten)]
+    revisions: Revisions,
+    /// Has the member send the range in pieces, which spares its memory.
+    #[arg(long)]
+    stream: bool,
+}
+
+#[derive(Args)]
+struct Revisions {
+    /// Only keys that were created at this revision or later.
+    #[arg(long, value_name = "REV")]
+    min_create_rev: Option<i64>,
+    /// Only keys that were created at this revision or earlier.
+    #[arg(long, value_name = "REV")]
+    max_create_rev: Option<i64>,
+    /// Only keys whose last change is at this revision or later.
+    #[arg(long, value_name = "REV")]
+    min_mod_rev: Option<i64>,
+    /// Only keys whose last change is at this revision or earlier.
+    #[arg(long, value_name = "REV")]
+    max_mod_rev: Option<i64>,
+}
+
+impl Get {
+    pub(super) async fn run(self, context: &Context) -> Outcome {
+        let (request, printer) = (self.request()?, context.printer);
+        if self.count_only && printer.format != Format::Fields {
+            return Err(Exit::BAD_ARGUMENTS.because("--count-only is only for `--write-out=fields`"));
+        }
+        if self.print_value_only && printer.format != Format::Simple {
+            return Err(Exit::BAD_ARGUMENTS.because("print-value-only is only for `--write-out=simple`"));
+        }
+        let client = context.client().await?;
+        let response = match self.stream {
+            true => client.within(Some(client.config.limits.command()), joined(&client, &request)).await?,
+            false => client.call(request).await?,
+        };
+        if self.print_value_only {
+            return printer.answer().simple(|lines| response.kvs.iter().for_each(|kv| lines.value(&kv.value))).print();
+        }
+        print(printer, &response)
+    }
+
+    pub(super) fn request(&self) -> Outcome<pb::RangeRequest> {
+        let (key, range_end) = self.range.resolve()?;
+        if self.keys_only && self.count_only {
+            let conflict = "`--keys-only` and `--count-only` cannot be set at the same time, choose one";
+            return Err(Exit::BAD_ARGUMENTS.because(conflict));
+        }
+        input::warn_of_extra(&self.extra);
+        let (target, order) = self.sorting()?;
+        let Revisions { min_create_rev, max_create_rev, min_mod_rev, max_mod_rev } = self.revisions;
+        let (min_create_revision, max_create_revision) = between("create", min_create_rev, max_create_rev)?;
+        let (min_mod_revision, max_mod_revision) = between("mod", min_mod_rev, max_mod_rev)?;
+        Ok(pb::RangeRequest {
+            key,
+            range_end,
+            limit: self.limit,
+            revision: self.rev.max(0),
+            sort_order: order.into(),
+            sort_target: target.into(),
+            serializable: is_serializable(&self.consistency)?,
+            keys_only: self.keys_only,
+            count_only: self.count_only,
+            min_mod_revision,
+            max_mod_revision,
+            min_create_revision,
+            max_create_revision,
+        })
+    }
+
+    fn sorting(&self) -> Outcome<(SortTarget, SortOrder)> {
+        let (target, order) = (self.sort_by.as_deref().unwrap_or_default(), self.order.as_deref().unwrap_or_default());
+        let bad = |what: &str, word: &str, known: &str| {
+            Exit::UNSUPPORTED.because(format!("bad sort {what} {word}")).hint(known)
+        };
+        let target = match target.to_uppercase().as_str() {
+            "" | "KEY" => SortTarget::Key,
+            "CREATE" => SortTarget::Create,
+            "MODIFY" => SortTarget::Mod,
+            "VALUE" => SortTarget::Value,
+            "VERSION" => SortTarget::Version,
+            _ => return Err(bad("target", target, "write KEY, CREATE, MODIFY, VALUE or VERSION")),
+        };
+        let order = match (order.to_uppercase().as_str(), target) {
+            // Keys come in their order anyway, and a member that sorts reads all of them.
+            ("", _) | ("ASCEND", SortTarget::Key) => SortOrder::None,
+            ("ASCEND", _) => SortOrder::Ascend,
+            ("DESCEND", _) => SortOrder::Descend,
+            _ => return Err(bad("order", order, "write ASCEND or DESCEND")),
+        };
+        Ok((target, order))
+    }
+}
+
+fn between(what: &str, least: Option<i64>, most: Option<i64>) -> Outcome<(i64, i64)> {
+    let (least, most) = (least.unwrap_or(0).max(0), most.unwrap_or(0).max(0));
+    if 0 < most && most < least {
+        return Err(Exit::UNSUPPORTED.because(format!("--min-{what}-rev {least} is above --max-{what}-rev {most}")));
+    }
+    Ok((least, most))
+}
+
+pub(super) fn is_serializable(consistency: &str) -> Outcome<bool> {
+    match consistency.to_lowercase().as_str() {
+        "l" | "linearizable" => Ok(false),
+        "s" | "serializable" => Ok(true),
+        _ => Err(Exit::UNSUPPORTED.because(format!("unknown consistency flag {consistency:?}")).hint("write l or s")),
+    }
+}
+
+async fn joined(client: &Client, request: &pb::RangeRequest) -> Outcome<pb::RangeResponse> {
+    let (mut pieces, mut whole) = (client.range_stream(request).await?, pb::RangeResponse::default());
+    while let Some(piece) = pieces.next().await? {
+        let mut piece = piece.range_response.unwrap_or_default();
+        whole.kvs.append(&mut piece.kvs);
+        // Only the last one has header and count.
+        whole = pb::RangeResponse { kvs: whole.kvs, ..piece };
+    }
+    Ok(whole)
+}
+
+pub(super) fn print(printer: Printer, response: &pb::RangeResponse) -> Outcome {
+    let answer = printer.answer().simple(|lines| response.kvs.iter().for_each(|kv| lines.key_value(kv)));
+    answer.fields(|out| fields(out, response)).message(response).print()
+}
+
+pub(super) fn fields(out: &mut Fields, response: &pb::RangeResponse) {
+    out.header(response.header);
+    response.kvs.iter().for_each(|kv| out.key_value("", kv));
+    out.plain("More", response.more);
+    out.plain("Count", response.count);
+}

@@ -1,0 +1,136 @@
+//! What commands read from standard input: lines, the words in them, values and passwords.
+
+use std::ffi::OsString;
+use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
+use std::os::unix::ffi::OsStringExt as _;
+
+use clap::Parser;
+
+use crate::command_line::{Word, lenient};
+use crate::failure::{Exit, Failure, Outcome};
+use crate::output::text::{ESCAPES, quoted};
+use crate::output::{note, print};
+
+/// Of a line or a value: far above what a member takes.
+const BYTES_MAX: usize = 256 << 20;
+
+/// All that there is.
+pub(super) fn value() -> Outcome<Vec<u8>> {
+    if io::stdin().is_terminal() {
+        note("Type the value, and end it with Ctrl-D.");
+    }
+    let mut value = Vec::new();
+    checked(io::stdin().take(BYTES_MAX as u64).read_to_end(&mut value))?;
+    Ok(value)
+}
+
+/// Without its end, and without what an editor puts before a file. `None`: there is no more.
+pub(super) fn line() -> Outcome<Option<Vec<u8>>> {
+    let mut line = Vec::new();
+    if checked(io::stdin().lock().take(BYTES_MAX as u64).read_until(b'\n', &mut line))? == 0 {
+        return Ok(None);
+    }
+    if line.starts_with(b"\xff\xfe") || line.starts_with(b"\xfe\xff") {
+        return Err(Exit::INVALID_INPUT
+            .because("the input is in UTF-16")
+            .hint("pass it through iconv -f utf-16 -t utf-8"));
+    }
+    for end in *b"\n\r" {
+        line.pop_if(|last| *last == end);
+    }
+    Ok(Some(line.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&line).to_vec()))
+}
+
+fn checked(read: io::Result<usize>) -> Outcome<usize> {
+    match read.map_err(unreadable)? {
+        BYTES_MAX => Err(Exit::INVALID_INPUT.because(format!("the input has {BYTES_MAX} bytes or more"))),
+        length => Ok(length),
+    }
+}
+
+fn unreadable(error: impl std::fmt::Display) -> Failure {
+    Exit::IO.because(format!("cannot read standard input: {error}"))
+}
+
+pub(super) fn text_line() -> Outcome<String> {
+    String::from_utf8(line()?.unwrap_or_default()).map_err(unreadable)
+}
+
+pub(super) fn password(prompt: &str) -> Outcome<String> {
+    if io::stdin().is_terminal() {
+        return rpassword::prompt_password(prompt).map_err(unreadable);
+    }
+    print(prompt.as_bytes())?;
+    let password = text_line()?;
+    print(b"\n").map(|()| password)
+}
+
+/// etcdctl drops these without a word, and scripts may have come to rely on it.
+pub(super) fn warn_of_extra(words: &[Word]) {
+    if let Some(Word(first)) = words.first() {
+        note(format!("Warning: arguments from {} on are not used; put what has spaces in quotes", quoted(first)));
+    }
+}
+
+/// A line as a command of its own. The error is the cause.
+pub(super) fn parse<T: Parser>(line: &[u8]) -> Result<T, String> {
+    let words = words(line).ok_or("a quote is not closed, or has an unknown escape")?;
+    let matches = lenient(T::command()).no_binary_name(true).try_get_matches_from(words);
+    matches.and_then(|matches| T::from_arg_matches(&matches)).map_err(|error| {
+        error.to_string().trim_start_matches("error: ").split("\n\n").next().unwrap_or_default().to_owned()
+    })
+}
+
+fn words(mut rest: &[u8]) -> Option<Vec<OsString>> {
+    let mut words = Vec::new();
+    loop {
+        rest = rest.trim_ascii_start();
+        words.push(OsString::from_vec(match rest.first() {
+            None => return Some(words),
+            Some(b'"' | b'\'') => unquote(&mut rest)?,
+            Some(_) => rest.split_off(..rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len()))?.to_vec(),
+        }));
+    }
+}
+
+/// Takes a text in quotes off the front. Between double ones Go's escapes count.
+pub(super) fn unquote(rest: &mut &[u8]) -> Option<Vec<u8>> {
+    let quote = *rest.split_off_first().filter(|quote| b"\"'`".contains(quote))?;
+    let mut text = Vec::new();
+    loop {
+        match *rest.split_off_first()? {
+            end if end == quote => return Some(text),
+            b'\\' if quote == b'"' => text.extend(unescape(rest)?),
+            byte => text.push(byte),
+        }
+    }
+}
+
+fn unescape(rest: &mut &[u8]) -> Option<Vec<u8>> {
+    let name = *rest.split_off_first()?;
+    let mut number = |digits: usize, radix: u32| {
+        let mut digits = rest.split_off(..digits)?.iter();
+        digits.try_fold(0, |number, digit| Some(number * radix + char::from(*digit).to_digit(radix)?))
+    };
+    Some(match name {
+        b'x' => vec![number(2, 16)?.try_into().ok()?],
+        b'0'..=b'3' => vec![(name - b'0') * 64 + u8::try_from(number(2, 8)?).ok()?],
+        b'u' => char::from_u32(number(4, 16)?)?.to_string().into(),
+        b'U' => char::from_u32(number(8, 16)?)?.to_string().into(),
+        _ => vec![ESCAPES.iter().find(|(known, _)| *known == name)?.1],
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn words_are_cut_at_spaces_outside_of_quotes() {
+        let read = words(br#" put 'a \n' "\x41\101\u00e9 \"\n" it's """#).unwrap();
+        assert_eq!(read, ["put", "a \\n", "AAé \"\n", "it's", ""]);
+        for broken in [r#""a"#, r#""\q""#, r#""\x4"#, r#""\UFFFFFFFF""#] {
+            assert_eq!(words(broken.as_bytes()), None, "{broken}");
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! The keys that `get`, `del` and permissions are about.
+
+use bytes::Bytes;
+use clap::Args;
+
+use crate::client::keys::{ZERO, prefix_range};
+use crate::command_line::Word;
+use crate::failure::{Exit, Outcome};
+
+#[derive(Args)]
+pub(super) struct KeyRange {
+    /// The key, or the first one of a range.
+    pub(super) key: Word,
+    /// The first key behind the range.
+    pub(super) range_end: Option<Word>,
+    /// All keys that begin with KEY.
+    #[arg(long)]
+    prefix: bool,
+    /// All keys from KEY on.
+    #[arg(long)]
+    from_key: bool,
+}
+
+impl KeyRange {
+    /// The key and the range's end, as requests have them.
+    pub(super) fn resolve(&self) -> Outcome<(Bytes, Bytes)> {
+        let key = self.key.0.clone();
+        let conflict = match (self.prefix, self.from_key, &self.range_end) {
+            (false, false, end) => return Ok((key, end.clone().unwrap_or_default().0)),
+            (true, false, None) => return Ok(prefix_range(&key)),
+            (false, true, None) => return Ok((key.max(ZERO), ZERO)),
+            (true, true, _) => "`--prefix` and `--from-key` cannot be set at the same time, choose one",
+            (_, _, Some(_)) => "too many arguments, only accept one argument when `--prefix` or `--from-key` is set",
+        };
+        Err(Exit::BAD_ARGUMENTS.because(conflict))
+    }
+}

@@ -1,0 +1,153 @@
+//! `make-mirror`.
+
+use std::cell::Cell;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::Args;
+use detcd_proto::etcdserverpb as pb;
+use detcd_proto::mvccpb::KeyValue;
+use pb::request_op::Request;
+
+use super::Context;
+use super::globals::{credentials, given, identity};
+use crate::client::Client;
+use crate::client::config::Config;
+use crate::client::endpoint::Endpoint;
+use crate::client::tls::{Tls, TlsOptions};
+use crate::client::watcher::Watcher;
+use crate::command_line::Word;
+use crate::failure::{Exit, Outcome};
+use crate::output::print_line;
+use crate::output::progress::Progress;
+
+/// Copies keys to another cluster, and then every change of them. Prints their number every 30 seconds.
+#[derive(Args)]
+pub(super) struct MakeMirror {
+    /// Only the keys that begin so.
+    #[arg(long, default_value = "", hide_default_value = true)]
+    prefix: Word,
+    /// What stands in the place of the prefix at the destination.
+    #[arg(long, default_value = "", hide_default_value = true)]
+    dest_prefix: Word,
+    /// Nothing stands in its place.
+    #[arg(long)]
+    no_dest_prefix: bool,
+    /// Copies only the changes from this revision on.
+    #[arg(long, default_value_t = 0)]
+    rev: i64,
+    /// The most changes in one transaction; 0 for all of a revision.
+    #[arg(long, default_value_t = 128)]
+    max_txn_ops: usize,
+    #[command(flatten)]
+    to: Destination,
+}
+
+#[derive(Args, Clone)]
+struct Destination {
+    /// An endpoint of the other cluster.
+    destination: String,
+    /// As --cacert, for the destination.
+    #[arg(long, value_name = "FILE")]
+    dest_cacert: Option<String>,
+    /// As --cert, for the destination.
+    #[arg(long, value_name = "FILE")]
+    dest_cert: Option<String>,
+    /// As --key, for the destination.
+    #[arg(long, value_name = "FILE")]
+    dest_key: Option<String>,
+    /// As --insecure-transport, for the destination.
+    #[arg(long, default_value = "true")]
+    dest_insecure_transport: bool,
+    /// As --user, for the destination.
+    #[arg(long, value_name = "NAME")]
+    dest_user: Option<String>,
+    /// As --password, for the destination.
+    #[arg(long, value_name = "PASSWORD")]
+    dest_password: Option<String>,
+}
+
+impl Destination {
+    async fn client(self, source: &Config) -> Outcome<Client> {
+        let tls = Tls::new(TlsOptions {
+            identity: identity(self.dest_cert, self.dest_key)?,
+            trusted: given(self.dest_cacert).map(PathBuf::from),
+            is_required: !self.dest_insecure_transport,
+            ..TlsOptions::default()
+        })?;
+        let credentials = credentials(self.dest_user, self.dest_password, "Destination Password: ")?;
+        let config = Config { tls, credentials, limits: source.limits.clone(), is_traced: source.is_traced };
+        Client::new(Rc::new(config), vec![Endpoint::parse(&self.destination)?]).await
+    }
+}
+
+impl MakeMirror {
+    pub(super) async fn run(self, context: &Context) -> Outcome {
+        if self.no_dest_prefix && !self.dest_prefix.0.is_empty() {
+            let conflict = "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one";
+            return Err(Exit::BAD_ARGUMENTS.because(conflict));
+        }
+        let (destination, source) = (self.to.clone().client(&context.config).await?, context.client().await?);
+        let count = Cell::new(0);
+        tokio::select! {
+            failed = self.mirror(&source, &destination, &count) => failed,
+            failed = report(&count) => failed,
+        }
+    }
+
+    /// A write with an unknown fate ends the mirror: repeated, the first one could overtake what follows.
+    async fn mirror(&self, source: &Client, destination: &Client, count: &Cell<usize>) -> Outcome {
+        let copy =
+            async |kv: KeyValue| destination.call_untimed(self.put(&kv)).await.map(|_| count.set(count.get() + 1));
+        let start = if self.rev > 1 { self.rev } else { source.scan(&self.prefix.0, copy).await? + 1 };
+        let mut watcher = Watcher::of_prefix(source, &self.prefix.0, start);
+        let most = if self.max_txn_ops == 0 { usize::MAX } else { self.max_txn_ops };
+        loop {
+            let changes: Vec<KeyValue> = watcher.events().await?.into_iter().filter_map(|event| event.kv).collect();
+            let revisions = changes.chunk_by(|one, next| one.mod_revision == next.mod_revision);
+            for part in revisions.flat_map(|revision| revision.chunks(most)) {
+                let success = part.iter().map(|kv| self.change(kv)).collect();
+                destination.call_untimed(pb::TxnRequest { success, ..Default::default() }).await?;
+                count.set(count.get() + part.len());
+            }
+        }
+    }
+
+    fn change(&self, kv: &KeyValue) -> pb::RequestOp {
+        // A key that was deleted has no version.
+        let request = match kv.version {
+            0 => {
+                Request::RequestDeleteRange(pb::DeleteRangeRequest { key: self.renamed(&kv.key), ..Default::default() })
+            }
+            _ => Request::RequestPut(self.put(kv)),
+        };
+        pb::RequestOp { request: Some(request) }
+    }
+
+    fn put(&self, kv: &KeyValue) -> pb::PutRequest {
+        pb::PutRequest { key: self.renamed(&kv.key), value: kv.value.clone(), ..Default::default() }
+    }
+
+    fn renamed(&self, key: &Bytes) -> Bytes {
+        match key.strip_prefix(&self.prefix.0[..]) {
+            Some(rest) if self.no_dest_prefix || !self.dest_prefix.0.is_empty() => {
+                [&self.dest_prefix.0, rest].concat().into()
+            }
+            _ => key.clone(),
+        }
+    }
+}
+
+async fn report(count: &Cell<usize>) -> Outcome {
+    loop {
+        let mut progress = Progress::new("mirrored");
+        for _ in 0..30 {
+            progress.show(|| format!("{} keys and changes", count.get()));
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        drop(progress);
+        print_line(count.get().to_string())?;
+    }
+}

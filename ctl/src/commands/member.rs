@@ -1,0 +1,145 @@
+//! `member`.
+
+use clap::Subcommand;
+use detcd_io::boot::url::Url;
+use detcd_proto::etcdserverpb as pb;
+
+use super::{Context, get};
+use crate::failure::{Exit, Outcome};
+use crate::output::json::{self, Described};
+use crate::output::text::quoted;
+use crate::output::{Answer, Lines, Printer};
+
+/// Lists and changes the members of the cluster.
+#[derive(Subcommand)]
+pub(super) enum Member {
+    /// Announces a member, and prints the variables to start it with.
+    Add {
+        name: String,
+        /// Where other members reach it, with commas between them.
+        #[arg(long)]
+        peer_urls: String,
+        /// It has no vote until it is promoted.
+        #[arg(long)]
+        learner: bool,
+    },
+    /// Removes a member for good.
+    Remove {
+        #[arg(value_parser = parse_id)]
+        id: u64,
+    },
+    /// Changes where other members reach a member.
+    Update {
+        #[arg(value_parser = parse_id)]
+        id: u64,
+        /// With commas between them.
+        #[arg(long)]
+        peer_urls: String,
+    },
+    /// Gives a learner its vote.
+    Promote {
+        #[arg(value_parser = parse_id)]
+        id: u64,
+    },
+    /// Lists id, state, name, peer URLs, client URLs, and whether each is a learner.
+    List {
+        /// l: linearizable, confirmed by the cluster. s: serializable, what the member knows.
+        #[arg(long, default_value = "l")]
+        consistency: String,
+    },
+}
+
+pub(super) fn parse_id(text: &str) -> Result<u64, &'static str> {
+    let id = u64::from_str_radix(text.trim().trim_start_matches("0x"), 16);
+    id.map_err(|_| "expecting ID in Hex: the first column of member list")
+}
+
+impl Member {
+    pub(super) async fn run(self, context: &Context) -> Outcome {
+        let (client, printer) = (context.client().await?, context.printer);
+        match self {
+            Self::Add { name, peer_urls, learner } => {
+                let added =
+                    client.call(pb::MemberAddRequest { peer_ur_ls: urls(&peer_urls)?, is_learner: learner }).await?;
+                answer(printer, &added).simple(|out| announce(out, &name, &peer_urls, &added)).print()
+            }
+            Self::Remove { id } => {
+                let removed = client.call(pb::MemberRemoveRequest { id }).await?;
+                answer(printer, &removed).line(changed(id, "removed from", removed.header)).print()
+            }
+            Self::Update { id, peer_urls } => {
+                let updated = client.call(pb::MemberUpdateRequest { id, peer_ur_ls: urls(&peer_urls)? }).await?;
+                answer(printer, &updated).line(changed(id, "updated in", updated.header)).print()
+            }
+            Self::Promote { id } => {
+                let promoted = client.call(pb::MemberPromoteRequest { id }).await?;
+                answer(printer, &promoted).line(changed(id, "promoted in", promoted.header)).print()
+            }
+            Self::List { consistency } => {
+                let linearizable = !get::is_serializable(&consistency)?;
+                print_list(printer, &client.call(pb::MemberListRequest { linearizable }).await?)
+            }
+        }
+    }
+}
+
+fn urls(list: &str) -> Outcome<Vec<String>> {
+    if list.is_empty() {
+        return Err(Exit::BAD_ARGUMENTS.because("member peer urls not provided"));
+    }
+    let checked = |url: &str| Url::parse(url).map(|_| url.to_owned()).map_err(|fault| Exit::ERROR.because(fault));
+    list.split(',').map(checked).collect()
+}
+
+fn answer(printer: Printer, response: &impl Described) -> Answer {
+    printer.answer().json(|| json::object(response, printer.is_hex).to_string()).message(response)
+}
+
+fn changed(id: u64, how: &str, header: Option<pb::ResponseHeader>) -> String {
+    format!("Member {id:16x} {how} cluster {:16x}", header.unwrap_or_default().cluster_id)
+}
+
+fn announce(out: &mut Lines, name: &str, peer_urls: &str, added: &pb::MemberAddResponse) {
+    let new = added.member.clone().unwrap_or_default();
+    let mut cluster = Vec::new();
+    for member in &added.members {
+        let name = if member.id == new.id { name } else { &member.name };
+        cluster.extend(member.peer_ur_ls.iter().map(|url| format!("{name}={url}")));
+    }
+    out.line(changed(new.id, if new.is_learner { "added as learner to" } else { "added to" }, added.header));
+    out.line("");
+    out.line(format!("ETCD_NAME={}", quoted(name)));
+    out.line(format!("ETCD_INITIAL_CLUSTER={}", quoted(cluster.join(","))));
+    out.line(format!("ETCD_INITIAL_ADVERTISE_PEER_URLS={}", quoted(peer_urls)));
+    out.line("ETCD_INITIAL_CLUSTER_STATE=\"existing\"");
+}
+
+fn print_list(printer: Printer, list: &pb::MemberListResponse) -> Outcome {
+    let row = |member: &pb::Member| {
+        vec![
+            format!("{:x}", member.id),
+            if member.name.is_empty() { "unstarted" } else { "started" }.to_owned(),
+            member.name.clone(),
+            member.peer_ur_ls.join(","),
+            member.client_ur_ls.join(","),
+            member.is_learner.to_string(),
+        ]
+    };
+    answer(printer, list)
+        .rows(
+            &["id", "status", "name", "peer addrs", "client addrs", "is learner"],
+            &Vec::from_iter(list.members.iter().map(row)),
+        )
+        .fields(|out| {
+            out.header(list.header);
+            for member in &list.members {
+                out.id("ID", member.id);
+                out.quoted("Name", &member.name);
+                member.peer_ur_ls.iter().for_each(|url| out.quoted("PeerURL", url));
+                member.client_ur_ls.iter().for_each(|url| out.quoted("ClientURL", url));
+                out.plain("IsLearner", member.is_learner);
+                out.line("");
+            }
+        })
+        .print()
+}

@@ -1,0 +1,170 @@
+//! The commands of `detcdctl`, a file each: its flags, its requests, and its answer in every format.
+//!
+//! Shared by several: `globals` (flags of all), `input` (standard input), `process` (signals and children), `findings` (what is wrong with a cluster).
+
+mod alarm;
+mod auth;
+mod check;
+mod compaction;
+mod defrag;
+mod del;
+mod diagnose;
+mod downgrade;
+mod elect;
+mod endpoint;
+mod findings;
+mod get;
+mod globals;
+mod input;
+mod key_range;
+mod lease;
+mod lock;
+mod make_mirror;
+mod member;
+mod move_leader;
+mod process;
+mod put;
+mod role;
+mod snapshot;
+mod top;
+mod txn;
+mod user;
+mod watch;
+
+use std::process::ExitCode;
+
+use clap::{Args as _, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+
+use self::globals::{Context, Globals};
+use crate::command_line::{About, lenient, refusal};
+use crate::failure::{self, Exit, Outcome};
+use crate::output::print_line;
+
+const OPTIONS: &str = "Use \"detcdctl options\" for the flags of all commands: endpoints, TLS, users, output.";
+
+/// The client of detcd and etcd. It takes the commands, flags and variables of etcdctl.
+#[derive(Parser)]
+#[command(name = "detcdctl", version)]
+struct Arguments {
+    #[command(flatten)]
+    globals: Globals,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    #[command(flatten)]
+    Online(Box<Online>),
+    /// Lists the flags of all commands.
+    Options,
+    #[command(flatten)]
+    About(About),
+}
+
+// The aliases are beginnings that etcdctl takes, and that new commands have made ambiguous.
+#[derive(Subcommand)]
+enum Online {
+    Get(get::Get),
+    Put(put::Put),
+    Del(del::Del),
+    #[command(alias = "t")]
+    Txn(txn::Txn),
+    Watch(watch::Watch),
+    Compaction(compaction::Compaction),
+    #[command(subcommand)]
+    Lease(lease::Lease),
+    Lock(lock::Lock),
+    Elect(elect::Elect),
+    Top(top::Top),
+    Endpoint(endpoint::Endpoints),
+    Diagnose(diagnose::Diagnose),
+    #[command(subcommand)]
+    Member(member::Member),
+    MoveLeader(move_leader::MoveLeader),
+    #[command(subcommand)]
+    Alarm(alarm::Alarm),
+    Defrag(defrag::Defrag),
+    #[command(subcommand)]
+    Snapshot(snapshot::Snapshot),
+    #[command(subcommand)]
+    Downgrade(downgrade::Downgrade),
+    #[command(alias = "ma")]
+    MakeMirror(make_mirror::MakeMirror),
+    #[command(subcommand)]
+    Check(check::Check),
+    #[command(subcommand)]
+    Auth(auth::Auth),
+    #[command(subcommand)]
+    User(user::User),
+    #[command(subcommand)]
+    Role(role::Role),
+}
+
+/// Runs `detcdctl`.
+#[must_use]
+pub fn main() -> ExitCode {
+    failure::finish(run())
+}
+
+fn tool() -> clap::Command {
+    lenient(Arguments::command()).mut_args(|flag| flag.global(true))
+}
+
+fn with_options_hint(command: clap::Command) -> clap::Command {
+    command.after_help(OPTIONS).mut_subcommands(with_options_hint)
+}
+
+fn run() -> Outcome {
+    let mut parser = with_options_hint(tool()).mut_args(|flag| globals::with_variable(flag).hide(true));
+    let refused = |error| refusal(&error, Exit::ERROR);
+    let matches = parser.try_get_matches_from_mut(std::env::args_os()).map_err(refused)?;
+    let Arguments { globals, command } = Arguments::from_arg_matches(&matches).map_err(refused)?;
+    match command {
+        Command::About(about) => about.run(tool()),
+        Command::Options => {
+            let flags = lenient(Globals::augment_args(clap::Command::new("detcdctl")));
+            let head = "All commands take these. Each is a variable, too: ETCDCTL_DIAL_TIMEOUT for --dial-timeout.";
+            print_line(format!("{head}\n\n{}", flags.help_template("{options}").render_help()))
+        }
+        Command::Online(command) => {
+            globals::check_variables(&parser, &matches)?;
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            let runtime = runtime.map_err(|error| Exit::ERROR.because(error))?;
+            let outcome = runtime.block_on(async { command.run(&globals.into_context().await?).await });
+            // A name that is still looked up, or input that is waited for, must not delay the end.
+            runtime.shutdown_background();
+            outcome
+        }
+    }
+}
+
+impl Online {
+    async fn run(self, context: &Context) -> Outcome {
+        match self {
+            Self::Get(command) => command.run(context).await,
+            Self::Put(command) => command.run(context).await,
+            Self::Del(command) => command.run(context).await,
+            Self::Txn(command) => command.run(context).await,
+            Self::Watch(command) => command.run(context).await,
+            Self::Compaction(command) => command.run(context).await,
+            Self::Lease(command) => command.run(context).await,
+            Self::Lock(command) => command.run(context).await,
+            Self::Elect(command) => command.run(context).await,
+            Self::Top(command) => command.run(context).await,
+            Self::Endpoint(command) => command.run(context).await,
+            Self::Diagnose(command) => command.run(context).await,
+            Self::Member(command) => command.run(context).await,
+            Self::MoveLeader(command) => command.run(context).await,
+            Self::Alarm(command) => command.run(context).await,
+            Self::Defrag(command) => command.run(context).await,
+            Self::Snapshot(command) => command.run(context).await,
+            Self::Downgrade(command) => command.run(context).await,
+            Self::MakeMirror(command) => command.run(context).await,
+            Self::Check(command) => command.run(context).await,
+            Self::Auth(command) => command.run(context).await,
+            Self::User(command) => command.run(context).await,
+            Self::Role(command) => command.run(context).await,
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! `snapshot save`.
+//!
+//! Invariant: the file gets its name only when it is whole, checked and durable. An earlier backup of that name stays until then.
+
+use std::ffi::OsString;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+
+use clap::Subcommand;
+use detcd_proto::etcdserverpb as pb;
+use sha2::{Digest as _, Sha256};
+
+use super::Context;
+use super::process::Interrupt;
+use crate::client::Client;
+use crate::failure::{Exit, Outcome};
+use crate::new_file::NewFile;
+use crate::output::print_line;
+use crate::output::progress::Progress;
+
+/// Backups. detcdutl restores them.
+#[derive(Subcommand)]
+pub(super) enum Snapshot {
+    /// Saves the store of one member in a file, while its clients go on.
+    #[command(alias = "s")]
+    Save { file: PathBuf },
+    #[command(hide = true, alias = "status")]
+    Restore {
+        #[arg(allow_hyphen_values = true)]
+        rest: Vec<OsString>,
+    },
+}
+
+impl Snapshot {
+    pub(super) async fn run(self, context: &Context) -> Outcome {
+        let Self::Save { file } = self else {
+            return Err(Exit::ERROR.because("this is a command of detcdutl").hint("give it the same arguments"));
+        };
+        let version = save(context, &file).await.map_err(|failure| Exit::INTERRUPTED.instead(failure))?;
+        print_line(format!("Snapshot saved at {}", file.display()))?;
+        if version.is_empty() { Ok(()) } else { print_line(format!("Server version {version}")) }
+    }
+}
+
+async fn save(context: &Context, path: &Path) -> Outcome<String> {
+    if context.endpoints.len() > 1 {
+        let names: Vec<&str> = context.endpoints.iter().map(|endpoint| endpoint.name.as_str()).collect();
+        let message = format!("snapshot must be requested to one selected node, not multiple [{}]", names.join(" "));
+        return Err(Exit::ERROR
+            .because(message)
+            .hint("name one in --endpoints, or in ETCDCTL_ENDPOINTS if that is set"));
+    }
+    let client = context.client().await?;
+    Interrupt::listen()?.cancels(client.within(client.config.limits.command_timeout, download(&client, path))).await
+}
+
+async fn download(client: &Client, path: &Path) -> Outcome<String> {
+    let failed = |error| Exit::IO.because(format!("cannot write {}: {error}", path.display()));
+    let new = NewFile::create(path).map_err(failed)?;
+    let (mut pieces, mut last) = (client.stream(pb::SnapshotRequest {}).await?, pb::SnapshotResponse::default());
+    let (mut progress, mut hasher, mut written) = (Progress::new("saving"), Sha256::new(), 0);
+    progress.show(|| "the member makes a copy".to_owned());
+    while let Some(piece) = pieces.next().await? {
+        new.file().write_all(&piece.blob).map_err(failed)?;
+        written += piece.blob.len() as u64;
+        progress.bytes(written, written.saturating_add(piece.remaining_bytes));
+        // The last piece is the checksum of the others.
+        hasher.update(std::mem::replace(&mut last, piece).blob);
+    }
+    if last.blob != hasher.finalize()[..] {
+        return Err(Exit::ERROR.because("the snapshot does not match its sha256 checksum").hint("save it once more"));
+    }
+    new.commit().map_err(failed)?;
+    Ok(last.version)
+}

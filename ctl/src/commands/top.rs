@@ -1,0 +1,193 @@
+//! `top`: reads all keys once, and follows their changes by a watch. So members count nothing while nobody looks, and etcd can be asked, too.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use clap::Args;
+use detcd_core::mvcc::key_range::KeyRange;
+use detcd_proto::mvccpb::KeyValue;
+use detcd_proto::{detcdpb, etcdserverpb as pb};
+use futures_util::future::join_all;
+
+use super::Context;
+use crate::client::Client;
+use crate::client::keys::prefix_range;
+use crate::client::watcher::Watcher;
+use crate::command_line::duration;
+use crate::failure::{Exit, Outcome};
+use crate::output::json::Object;
+use crate::output::progress::Progress;
+use crate::output::{Format, note, print, text};
+use crate::usage::{self, Section, Usage, UsageOptions};
+
+/// Pages of watched ranges that are read of each member.
+const PAGES_MAX: usize = 1_000;
+
+/// Shows what fills the store and who is busy: prefixes, keys, leases, watchers and requests, live.
+///
+/// It reads all keys and values once. History is shown by detcdutl top of a snapshot.
+#[derive(Args)]
+pub(super) struct Top {
+    #[command(flatten)]
+    options: UsageOptions,
+    /// The time in which writes and requests are counted.
+    #[arg(long, default_value = "2s", value_parser = duration, value_name = "TIME")]
+    interval: Duration,
+    /// So many reports; 0 for no end. Without it, a terminal gets them without end, and a pipe one.
+    #[arg(short = 'n', long)]
+    count: Option<u64>,
+    /// Watchers and requests of all members, not only of the endpoints.
+    #[arg(long)]
+    cluster: bool,
+}
+
+/// A member, and its requests by method when it was last asked.
+struct Member {
+    client: Client,
+    requests: Option<BTreeMap<String, u64>>,
+}
+
+impl Top {
+    pub(super) async fn run(self, context: &Context) -> Outcome {
+        let (client, prefix) = (context.client().await?, &self.options.prefix.0);
+        // What follows would wait for a member without end.
+        client.call(pb::StatusRequest {}).await?;
+        let (usage, mut progress, mut keys) = (RefCell::new(Usage::default()), Progress::new("reading"), 0_u64);
+        // A key that was deleted has no version.
+        let count =
+            |kv: KeyValue| usage.borrow_mut().on_write(&kv.key, (kv.version > 0).then_some(&kv.value), kv.lease);
+        let read = async move |kv| {
+            count(kv);
+            keys += 1;
+            progress.show(|| format!("{keys} keys"));
+            Ok(())
+        };
+        let mut watcher = Watcher::of_prefix(&client, prefix, client.scan(prefix, read).await? + 1);
+        usage.borrow_mut().forget_writes();
+        let following = async {
+            loop {
+                watcher.events().await?.into_iter().filter_map(|event| event.kv).for_each(count);
+            }
+        };
+        tokio::select! {
+            failed = following => failed,
+            done = self.report(context, &client, &usage) => done,
+        }
+    }
+
+    async fn report(&self, context: &Context, client: &Client, usage: &RefCell<Usage>) -> Outcome {
+        let (printer, mut began) = (context.printer, Instant::now());
+        let mut members = Vec::new();
+        for endpoint in context.endpoints(self.cluster).await? {
+            members.push(Member { client: context.client_of(&endpoint).await?, requests: None });
+        }
+        join_all(members.iter_mut().map(Member::new_requests)).await;
+        let count = self.count.unwrap_or_else(|| (!printer.is_terminal).into());
+        for _ in 0..if count == 0 { u64::MAX } else { count } {
+            tokio::time::sleep(self.interval).await;
+            let mut gaps = Vec::new();
+            let requests = sum(join_all(members.iter_mut().map(Member::new_requests)).await, &mut gaps);
+            let watched = sum(join_all(members.iter().map(Member::watched)).await, &mut gaps);
+            let status = client.call(pb::StatusRequest {}).await?;
+            let mut usage = usage.borrow_mut();
+            let mut sections = usage.sections(&self.options);
+            sections.extend([self.watchers(&usage, watched), self.requests(requests)]);
+            if count == 0 && printer.is_terminal && printer.format != Format::Json {
+                print(b"\x1b[H\x1b[2J")?;
+            }
+            let (summary, facts) = summary(&usage, &status, std::mem::replace(&mut began, Instant::now()).elapsed());
+            usage::print(printer, &summary, facts, &sections)?;
+            gaps.iter().for_each(|gap| note(format!("Note: {gap}")));
+            usage.forget_writes();
+        }
+        Ok(())
+    }
+
+    /// What watchers are due, their filters apart.
+    fn watchers(&self, usage: &Usage, mut watched: BTreeMap<(Bytes, Bytes), u64>) -> Section {
+        // That of this command.
+        watched.entry(prefix_range(&self.options.prefix.0)).and_modify(|watchers| *watchers -= 1);
+        let changed = usage.changed();
+        let rows = watched.into_iter().filter(|(_, watchers)| *watchers > 0).map(|((key, end), watchers)| {
+            let (sum, first) = (changed.totals(&KeyRange::parse(&key, &end)), text::one_line(&key));
+            let name = match (&key[..], &end[..]) {
+                (_, b"") => first,
+                (b"\0", b"\0") => "*".to_owned(),
+                (_, b"\0") => first + " and all behind it",
+                _ if prefix_range(&key).1 == end => first + "*",
+                _ => format!("{first} to {}", text::one_line(&end)),
+            };
+            (vec![watchers, watchers * sum.writes, watchers * sum.written], name)
+        });
+        let rows = self.options.first(rows, |(figures, _)| (figures[2], figures[0])).collect();
+        Section { name: "watched", head: &["watchers", "events", "sent", "watched"], rows }
+    }
+
+    fn requests(&self, requests: BTreeMap<String, u64>) -> Section {
+        let rows = self.options.first(requests.into_iter().filter(|(_, count)| *count > 0), |(_, count)| *count);
+        Section {
+            name: "methods",
+            head: &["requests", "method"],
+            rows: rows.map(|(name, count)| (vec![count], name)).collect(),
+        }
+    }
+}
+
+fn summary(usage: &Usage, status: &pb::StatusResponse, time: Duration) -> (String, Object) {
+    let (all, seconds) = (usage.totals(&KeyRange::all()), format!("{:.1}", time.as_secs_f64()));
+    let [size, in_use] = [status.db_size, status.db_size_in_use].map(i64::unsigned_abs);
+    let lines = format!(
+        "{} keys hold {}. The store has {}, of which {} is in use, history included.\nIn the last {seconds} s: {} writes of {}.",
+        all.keys,
+        text::size(all.bytes),
+        text::size(size),
+        text::size(in_use),
+        all.writes,
+        text::size(all.written),
+    );
+    (lines, all.json().with("seconds", seconds).with("db_size", size).with("db_size_in_use", in_use))
+}
+
+/// Adds up what members have counted, and notes those that did not tell.
+fn sum<K: Ord>(answers: Vec<Outcome<Vec<(K, u64)>>>, gaps: &mut Vec<String>) -> BTreeMap<K, u64> {
+    let mut sum = BTreeMap::new();
+    for answer in answers {
+        match answer {
+            Ok(counts) => counts.into_iter().for_each(|(what, count)| *sum.entry(what).or_default() += count),
+            Err(failure) => gaps.push(failure.message),
+        }
+    }
+    sum
+}
+
+impl Member {
+    async fn new_requests(&mut self) -> Outcome<Vec<(String, u64)>> {
+        let before = self.requests.take();
+        let (metrics, mut now) = (self.client.metrics().await?, BTreeMap::<String, u64>::new());
+        for (method, count) in metrics.by_label("grpc_server_msg_received_total", "grpc_method") {
+            *now.entry(method.to_owned()).or_default() += count as u64;
+        }
+        let now = &*self.requests.insert(now);
+        let before = |method| before.as_ref().unwrap_or(now).get(method).copied().unwrap_or_default();
+        Ok(now.iter().map(|(method, count)| (method.clone(), count.saturating_sub(before(method)))).collect())
+    }
+
+    async fn watched(&self) -> Outcome<Vec<((Bytes, Bytes), u64)>> {
+        let missing =
+            |cause: &str| Exit::ERROR.because(format!("the watchers of {} are left out: {cause}", self.client.name()));
+        let (mut all, mut after) = (Vec::new(), 0);
+        for _ in 0..PAGES_MAX {
+            let page = match self.client.call(detcdpb::WatchedRangesRequest { after }).await {
+                Ok(page) => page.ranges,
+                Err(error) if error.is_unimplemented() => return Err(missing("etcd does not tell them")),
+                Err(error) => return Err(missing(&error.to_string())),
+            };
+            let Some(last) = page.last() else { return Ok(all) };
+            after = last.id;
+            all.extend(page.into_iter().map(|range| ((range.key, range.range_end), range.watchers)));
+        }
+        Err(missing("they are too many"))
+    }
+}

@@ -1,0 +1,150 @@
+//! `user`.
+
+use clap::{Args, Subcommand};
+use detcd_proto::authpb::UserAddOptions;
+use detcd_proto::etcdserverpb as pb;
+
+use super::globals::given;
+use super::role::{self, change};
+use super::{Context, input};
+use crate::failure::{Exit, Outcome};
+use crate::output::{note, print_line};
+
+/// Users, their passwords and their roles.
+#[derive(Subcommand)]
+pub(super) enum User {
+    /// Makes a user.
+    Add(NewUser),
+    /// Deletes a user.
+    Delete { name: String },
+    /// Lists the roles of a user.
+    Get {
+        name: String,
+        /// Also what they allow.
+        #[arg(long)]
+        detail: bool,
+    },
+    /// Lists all users.
+    List,
+    /// Changes the password of a user.
+    Passwd {
+        name: String,
+        #[command(flatten)]
+        input: PasswordInput,
+    },
+    /// Gives a user a role.
+    GrantRole { name: String, role: String },
+    /// Takes a role away from a user.
+    RevokeRole { name: String, role: String },
+}
+
+#[derive(Args)]
+pub(super) struct NewUser {
+    /// NAME, or NAME:PASSWORD.
+    name: String,
+    /// The password; NAME may have a colon then.
+    #[arg(long, value_name = "PASSWORD")]
+    new_user_password: Option<String>,
+    /// The user is known only by a certificate.
+    #[arg(long)]
+    no_password: bool,
+    #[command(flatten)]
+    input: PasswordInput,
+}
+
+#[derive(Args)]
+pub(super) struct PasswordInput {
+    /// With false, the password is not asked for: it is the first word of standard input.
+    #[arg(long, default_value = "true")]
+    interactive: bool,
+}
+
+impl User {
+    pub(super) async fn run(self, context: &Context) -> Outcome {
+        match self {
+            Self::Add(new) => {
+                let request = new.request()?;
+                change(context, format!("User {} created", request.name), request, |done| done.header).await
+            }
+            Self::Delete { name } => {
+                change(context, format!("User {name} deleted"), pb::AuthUserDeleteRequest { name }, |done| done.header)
+                    .await
+            }
+            Self::Get { name, detail } => get(context, name, detail).await,
+            Self::List => {
+                let list = context.client().await?.call_patiently(pb::AuthUserListRequest {}).await?;
+                context
+                    .printer
+                    .answer()
+                    .simple(|out| list.users.iter().for_each(|user| out.line(user)))
+                    .message(&list)
+                    .print()
+            }
+            Self::Passwd { name, input } => {
+                let request =
+                    pb::AuthUserChangePasswordRequest { password: input.read(&name)?, name, ..Default::default() };
+                change(context, "Password updated", request, |done| done.header).await
+            }
+            Self::GrantRole { name, role } => {
+                let line = format!("Role {role} is granted to user {name}");
+                change(context, line, pb::AuthUserGrantRoleRequest { user: name, role }, |done| done.header).await
+            }
+            Self::RevokeRole { name, role } => {
+                let line = format!("Role {role} is revoked from user {name}");
+                change(context, line, pb::AuthUserRevokeRoleRequest { name, role }, |done| done.header).await
+            }
+        }
+    }
+}
+
+impl NewUser {
+    fn request(self) -> Outcome<pb::AuthUserAddRequest> {
+        let (password, name) = match (given(self.new_user_password), self.name.split_once(':')) {
+            _ if self.no_password => (String::new(), self.name),
+            (Some(password), _) => (password, self.name),
+            (None, Some(("", _))) => return Err(Exit::BAD_ARGUMENTS.because("empty user name is not allowed")),
+            (None, Some((name, password))) => (password.to_owned(), name.to_owned()),
+            (None, None) => (self.input.read(&self.name)?, self.name),
+        };
+        let options = Some(UserAddOptions { no_password: self.no_password });
+        Ok(pb::AuthUserAddRequest { name, password, options, ..Default::default() })
+    }
+}
+
+impl PasswordInput {
+    fn read(&self, user: &str) -> Outcome<String> {
+        if !self.interactive {
+            let line = input::text_line()?;
+            let word = line.split_whitespace().next().unwrap_or_default();
+            if word.is_empty() {
+                note("Warning: the password is empty");
+            } else if word != line {
+                note("Warning: the password is only the first word of the input");
+            }
+            return Ok(word.to_owned());
+        }
+        let password = input::password(&format!("Password of {user}: "))?;
+        if password.is_empty() {
+            return Err(Exit::BAD_ARGUMENTS.because("empty password"));
+        }
+        if password != input::password(&format!("Type password of {user} again for confirmation: "))? {
+            return Err(Exit::BAD_ARGUMENTS.because("given passwords are different"));
+        }
+        Ok(password)
+    }
+}
+
+async fn get(context: &Context, name: String, in_detail: bool) -> Outcome {
+    let (client, head) = (context.client().await?, format!("User: {name}"));
+    let user = client.call_patiently(pb::AuthUserGetRequest { name }).await?;
+    if !in_detail {
+        let roles = user.roles.iter().fold("Roles:".to_owned(), |line, role| line + " " + role);
+        return context.printer.answer().line(format!("{head}\n{roles}")).message(&user).print();
+    }
+    print_line(head)?;
+    for name in &user.roles {
+        print_line("")?;
+        role::get(&client, context.printer, name).await?;
+    }
+    Ok(())
+}

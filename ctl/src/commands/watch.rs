@@ -1,0 +1,183 @@
+//! `watch`.
+
+use std::ffi::OsString;
+
+use clap::{Args, Parser};
+use detcd_proto::etcdserverpb as pb;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+
+use super::{Context, input, process};
+use crate::client::keys::{prefix_range, revision};
+use crate::client::watcher::{Watcher, why_canceled};
+use crate::command_line::Word;
+use crate::failure::{Exit, Failure, Outcome};
+use crate::output::json::{self, Object};
+use crate::output::text::{harmless, quoted};
+use crate::output::{Printer, note, print_line};
+
+/// Prints the changes of a key, or of a range, as they come. A terminal is shown values readably.
+#[derive(Args)]
+pub(super) struct Watch {
+    /// The key; without it, ETCDCTL_WATCH_KEY.
+    key: Option<Word>,
+    /// The first key behind the range; without it, ETCDCTL_WATCH_RANGE_END.
+    range_end: Option<Word>,
+    /// Is run for each change, with ETCD_WATCH_REVISION, _EVENT_TYPE, _KEY and _VALUE.
+    #[arg(last = true)]
+    program: Vec<OsString>,
+    /// All keys that begin with KEY.
+    #[arg(long)]
+    prefix: bool,
+    /// Begins at this revision; 0 for the next one.
+    #[arg(long, default_value_t = 0)]
+    rev: i64,
+    /// Also prints what keys held before.
+    #[arg(long)]
+    prev_kv: bool,
+    /// Prints the revision from time to time while nothing changes.
+    #[arg(long)]
+    progress_notify: bool,
+    /// Reads lines from standard input: "watch" with these arguments, or "progress".
+    #[arg(short, long)]
+    interactive: bool,
+}
+
+#[derive(Parser)]
+enum Line {
+    Watch(Watch),
+    Progress,
+}
+
+impl Watch {
+    pub(super) async fn run(self, context: &Context) -> Outcome {
+        if self.interactive {
+            input::warn_of_extra(self.key.as_slice());
+            return interact(context).await;
+        }
+        if self.program.is_empty() && std::env::args_os().any(|word| word == "--") {
+            return Err(Exit::BAD_ARGUMENTS.because("bad number of arguments (found separator --, but no commands)"));
+        }
+        let request = self.request()?;
+        follow(context.printer, Watcher::new(&context.client().await?, request), self.program).await?;
+        Err(Exit::INTERRUPTED.because("watch is canceled by the server"))
+    }
+
+    fn request(&self) -> Outcome<pb::WatchCreateRequest> {
+        let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(Word::from);
+        let bad = |message: &str| Err(Exit::BAD_ARGUMENTS.because(message));
+        let (key, end) = match (&self.key, variable("ETCDCTL_WATCH_KEY"), variable("ETCDCTL_WATCH_RANGE_END")) {
+            (Some(key), None, None) => (key.clone(), self.range_end.clone()),
+            (None, Some(key), end) => (key, end),
+            (_, None, Some(_)) => return bad("ETCDCTL_WATCH_RANGE_END needs ETCDCTL_WATCH_KEY"),
+            (Some(_), Some(_), _) => return bad("a key and ETCDCTL_WATCH_KEY are both given"),
+            (None, None, None) => return bad("a key is missing; all keys are \"\" --prefix"),
+        };
+        let (key, range_end) = match (self.prefix, end) {
+            (true, Some(_)) => return bad("`range_end` and `--prefix` are mutually exclusive"),
+            (true, None) => prefix_range(&key.0),
+            (false, end) => (key.0, end.unwrap_or_default().0),
+        };
+        let Self { rev: start_revision, prev_kv, progress_notify, .. } = *self;
+        Ok(pb::WatchCreateRequest { key, range_end, start_revision, prev_kv, progress_notify, ..Default::default() })
+    }
+}
+
+async fn interact(context: &Context) -> Outcome {
+    let (client, progress) = (context.client().await?, watch::Sender::new(()));
+    let (mut watchers, mut reading) = (FuturesUnordered::new(), spawn_blocking(input::line));
+    loop {
+        let line = tokio::select! {
+            line = &mut reading => line.expect("reading does not panic")?,
+            Some(ended) = watchers.next() => {
+                ended?;
+                continue;
+            }
+        };
+        let line = line.ok_or_else(|| Exit::INVALID_INPUT.because("error reading watch request line: EOF"))?;
+        reading = spawn_blocking(input::line);
+        let invalid = |cause: String| note(format!("Invalid command {} ({cause})", harmless(&line)));
+        match input::parse(&line) {
+            Ok(Line::Progress) => progress.send_replace(()),
+            Ok(Line::Watch(watch)) => match watch.request() {
+                Ok(request) => {
+                    let watcher = Watcher::new(&client, request).with_progress(progress.subscribe());
+                    watchers.push(follow(context.printer, watcher, watch.program));
+                }
+                Err(failure) => invalid(failure.message),
+            },
+            Err(cause) => invalid(cause),
+        }
+    }
+}
+
+/// Returns when the member has ended the watcher.
+async fn follow(printer: Printer, mut watcher: Watcher<'_>, program: Vec<OsString>) -> Outcome {
+    let ended = pb::WatchResponse { header: Some(pb::ResponseHeader::default()), canceled: true, ..Default::default() };
+    let (cause, last) = loop {
+        let response = match watcher.next().await {
+            Err(error) => break (Failure::from(error), ended),
+            Ok(refused) if refused.created => break (Exit::ERROR.because(refused.cancel_reason), ended),
+            Ok(last) if last.canceled => break (why_canceled(&last).into(), last),
+            Ok(response) => response,
+        };
+        if response.events.is_empty() {
+            print_line(format!("progress notify: {}", revision(response.header)))?;
+        }
+        print(printer, &response)?;
+        if !program.is_empty() {
+            run_for_each(&program, &response).await?;
+        }
+    };
+    cause.context("watch was canceled").tell();
+    print(printer, &last)
+}
+
+async fn run_for_each(program: &[OsString], response: &pb::WatchResponse) -> Outcome {
+    for event in &response.events {
+        let kv = event.kv.clone().unwrap_or_default();
+        let variables = [
+            ("ETCD_WATCH_REVISION", revision(response.header).to_string().into()),
+            ("ETCD_WATCH_EVENT_TYPE", quoted(event.r#type().as_str_name()).into()),
+            ("ETCD_WATCH_KEY", quoted(kv.key).into()),
+            ("ETCD_WATCH_VALUE", quoted(kv.value).into()),
+        ];
+        let ended = process::run(program, &variables).await;
+        ended.map_err(|failure| Exit::ERROR.instead(failure).context(format!("command {program:?} error")))?;
+    }
+    Ok(())
+}
+
+fn print(printer: Printer, response: &pb::WatchResponse) -> Outcome {
+    printer
+        .answer()
+        .simple(|out| {
+            for event in &response.events {
+                out.line(event.r#type().as_str_name());
+                event.prev_kv.iter().chain(&event.kv).for_each(|kv| out.key_value(kv));
+            }
+        })
+        .fields(|out| {
+            out.header(response.header);
+            for event in &response.events {
+                out.plain("Type", event.r#type().as_str_name());
+                event.prev_kv.iter().for_each(|kv| out.key_value("Prev", kv));
+                event.kv.iter().for_each(|kv| out.key_value("", kv));
+            }
+        })
+        .json(|| {
+            let wire = json::object(response, false);
+            Object::default()
+                .with("Header", wire.get("header").unwrap_or("{}"))
+                .with("Events", wire.get("events").unwrap_or("null"))
+                .with("CompactRevision", response.compact_revision)
+                .with("Canceled", response.canceled)
+                .with("Created", response.created)
+                .with_text("CancelReason", &response.cancel_reason)
+                .to_string()
+        })
+        .message(&pb::WatchResponse { watch_id: 0, ..response.clone() })
+        .print()
+}

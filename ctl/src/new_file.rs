@@ -1,0 +1,36 @@
+//! A file that gets its name, and takes the place of an earlier one, only when it is whole and durable. Only its owner may read it.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use tempfile::NamedTempFile;
+
+/// Removed when it is dropped.
+pub(crate) struct NewFile {
+    staged: NamedTempFile,
+    path: PathBuf,
+}
+
+impl NewFile {
+    pub(crate) fn create(path: &Path) -> io::Result<Self> {
+        // A rename would put a file in the place of /dev/null.
+        if fs::metadata(path).is_ok_and(|found| !found.is_file()) {
+            return Err(io::Error::other("it is no regular file"));
+        }
+        let path = fs::canonicalize(path).or_else(|_| std::path::absolute(path))?;
+        let prefix = format!("{}.", path.file_name().unwrap_or_default().display());
+        let staged = tempfile::Builder::new().prefix(&prefix).suffix(".part").tempfile_in(path.with_file_name(""))?;
+        Ok(Self { staged, path })
+    }
+
+    pub(crate) fn file(&self) -> &File {
+        self.staged.as_file()
+    }
+
+    pub(crate) fn commit(self) -> io::Result<()> {
+        self.file().sync_all()?;
+        self.staged.persist(&self.path)?;
+        File::open(self.path.with_file_name(""))?.sync_all()
+    }
+}

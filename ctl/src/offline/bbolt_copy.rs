@@ -1,0 +1,94 @@
+//! A new bbolt file of the rows of a source, with some of them changed on the way: one pass, in bounded memory.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+use detcd_io::bbolt::write::Writer;
+use detcd_io::fault::Fault;
+use detcd_io::store::buckets::Bucket;
+
+use super::inherit_owner;
+use super::source::Source;
+use crate::new_file::NewFile;
+use crate::output::progress::Progress;
+
+/// What is gathered before it is written.
+const WRITE_BYTES: usize = 1 << 20;
+
+/// Rows that are added to a table or take the place of others; without a value, rows that are left out.
+pub(super) type Edits = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
+
+pub(super) struct BboltCopy<'a> {
+    source: &'a Source,
+    writer: Writer,
+    file: NewFile,
+    path: &'a Path,
+    progress: Progress,
+}
+
+/// Puts a compact copy in the place of an etcd's database.
+pub(super) fn replace(source: &Source, meta: &Edits) -> Result<(), Fault> {
+    let (path, mut copy) = (&source.path, BboltCopy::create(source, &source.path)?);
+    fs::metadata(path)
+        .and_then(|old| inherit_owner(copy.file(), &old))
+        .map_err(Fault::disk("keep the owner of", path))?;
+    for table in source.tables()? {
+        copy.table(&table, if table == Bucket::Meta.name() { meta.clone() } else { Edits::new() })?;
+    }
+    copy.finish()
+}
+
+impl<'a> BboltCopy<'a> {
+    pub(super) fn create(source: &'a Source, path: &'a Path) -> Result<Self, Fault> {
+        let file = NewFile::create(path).map_err(Fault::disk("create", path))?;
+        Ok(Self { source, writer: Writer::new(), file, path, progress: Progress::new("copying") })
+    }
+
+    fn file(&self) -> &File {
+        self.file.file()
+    }
+
+    /// Begins the next table, without rows.
+    pub(super) fn begin(&mut self, table: &[u8]) {
+        self.writer.bucket(table);
+    }
+
+    /// Copies the next table.
+    pub(super) fn table(&mut self, table: &[u8], mut edits: Edits) -> Result<(), Fault> {
+        self.begin(table);
+        self.source.scan(table, &mut |key, value| {
+            let later = edits.split_off(key);
+            self.rows(std::mem::replace(&mut edits, later))?;
+            if edits.contains_key(key) { Ok(()) } else { self.row(key, value) }
+        })?;
+        self.rows(edits)
+    }
+
+    pub(super) fn rows(&mut self, edits: Edits) -> Result<(), Fault> {
+        edits.into_iter().try_for_each(|(key, value)| value.map_or(Ok(()), |value| self.row(&key, &value)))
+    }
+
+    pub(super) fn row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
+        if !self.writer.takes(key) {
+            return Err(self.source.damaged("rows are out of order"));
+        }
+        self.writer.row(key, value);
+        if self.writer.pending_bytes() < WRITE_BYTES { Ok(()) } else { self.flush() }
+    }
+
+    fn flush(&mut self) -> Result<(), Fault> {
+        let (offset, pages) = self.writer.take();
+        self.progress.bytes(offset, self.source.size()?);
+        self.file().write_all_at(&pages, offset).map_err(Fault::disk("write", self.path))
+    }
+
+    /// Makes the file durable, and gives it its name.
+    pub(super) fn finish(mut self) -> Result<(), Fault> {
+        let finished = self.writer.finish();
+        self.flush()?;
+        self.file().write_all_at(&finished.metas, 0).map_err(Fault::disk("write", self.path))?;
+        self.file.commit().map_err(Fault::disk("sync", self.path))
+    }
+}

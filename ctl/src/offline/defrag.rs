@@ -1,0 +1,59 @@
+//! `defrag`: a compact copy takes the store's place by one rename, so that a kill leaves the one or the other.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use detcd_io::disk::RealDisk;
+use detcd_io::fault::Fault;
+
+use super::bbolt_copy::{self, Edits};
+use super::source::{Format, LMDB_FILE, Source};
+use super::{appear, inherit_owner, lmdb_copy, now, remove};
+use crate::failure::{Failure, Outcome};
+use crate::output::{note, text};
+
+/// Gives back the room that compactions have freed. It needs room for a second store.
+#[derive(Args)]
+pub(super) struct Defrag {
+    /// Of a stopped detcd or etcd.
+    #[arg(long)]
+    data_dir: PathBuf,
+}
+
+impl Defrag {
+    pub(super) fn run(self, patience: Duration) -> Outcome {
+        let failed = |fault| {
+            Failure::from(fault).context(format!("Failed to defragment etcd data[{}]", self.data_dir.display()))
+        };
+        Source::directory(&self.data_dir, patience).and_then(|source| self.defragment(&source)).map_err(failed)
+    }
+
+    fn defragment(&self, source: &Source) -> Result<(), Fault> {
+        let length = || {
+            fs::metadata(&source.path).map(|file| text::size(file.len())).map_err(Fault::disk("look for", &source.path))
+        };
+        let before = length()?;
+        match source.format {
+            Format::Bbolt(_) => bbolt_copy::replace(source, &Edits::new())?,
+            Format::Lmdb(_) => {
+                let staged = self.data_dir.join("member/lmdb.defragmenting");
+                remove(&staged)?;
+                let (replaced, removed) = (replace_lmdb(source, &staged), remove(&staged));
+                replaced.and(removed)?;
+            }
+        }
+        note(format!("defragmented {}: from {before} to {}", source.path.display(), length()?));
+        Ok(())
+    }
+}
+
+fn replace_lmdb(source: &Source, staged: &Path) -> Result<(), Fault> {
+    drop(lmdb_copy::copy(source, staged)?);
+    let (new, old) = (staged.join(LMDB_FILE), &source.path);
+    File::open(&new)
+        .and_then(|new| inherit_owner(&new, &fs::metadata(old)?))
+        .map_err(Fault::disk("keep the owner of", old))?;
+    now(appear(&RealDisk::default(), &new, old))
+}

@@ -1,0 +1,73 @@
+//! `hashkv`: what a member on this store would answer, by the member's own code.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use detcd_io::fault::Fault;
+use detcd_io::store::hash::{HashKeys, Hashed, KeysHash};
+use detcd_io::store::lmdb::Lmdb;
+use detcd_server::status;
+
+use super::source::{Format, Source};
+use super::{lmdb_copy, load};
+use crate::failure::{Exit, Outcome};
+use crate::output::Printer;
+use crate::output::json::Object;
+
+/// Prints the hash of the keys' history, its revision, and the compaction, as endpoint hashkv does for a member.
+#[derive(Args)]
+pub(super) struct HashKv {
+    /// A backup, or a data directory. What is in etcd's format is copied to TMPDIR meanwhile.
+    file: PathBuf,
+    /// Up to this revision; 0 for the newest.
+    #[arg(long, default_value_t = 0)]
+    rev: i64,
+}
+
+impl HashKv {
+    pub(super) fn run(self, patience: Duration, printer: Printer) -> Outcome {
+        let source = Source::open(&self.file, patience)?;
+        let KeysHash { hash, revision, compacted } = match &source.format {
+            Format::Lmdb(store) => self.hash(store.clone())?,
+            Format::Bbolt(_) => {
+                let scratch = tempfile::tempdir().map_err(Fault::disk("make a copy in", &std::env::temp_dir()))?;
+                self.hash(lmdb_copy::copy(&source, &scratch.path().join("lmdb"))?)?
+            }
+        };
+        printer
+            .answer()
+            .rows(
+                &["hash", "hash revision", "compact revision"],
+                &[vec![hash.to_string(), revision.to_string(), compacted.to_string()]],
+            )
+            .json(|| {
+                Object::default()
+                    .with("hash", hash)
+                    .with("hashRevision", revision)
+                    .with("compactRevision", compacted)
+                    .to_string()
+            })
+            .fields(|out| {
+                out.plain("Hash", hash);
+                out.plain("Hash revision", revision);
+                out.plain("Compact revision", compacted);
+            })
+            .print()
+    }
+
+    fn hash(&self, backend: Lmdb) -> Outcome<KeysHash> {
+        let store = load(backend)?;
+        let mut hashing = HashKeys::new(&store, self.rev).map_err(|why| {
+            let failure = Exit::ERROR.because(status::rejected(why).1.trim_start_matches("etcdserver: "));
+            failure.hint(format!("it has the revisions {} to {}", store.compacted().max(1), store.current()))
+        })?;
+        loop {
+            match hashing.advance(1 << 16)? {
+                Hashed::More => {}
+                Hashed::Done(hash) => return Ok(hash),
+                Hashed::Overtaken => unreachable!("nobody compacts here"),
+            }
+        }
+    }
+}

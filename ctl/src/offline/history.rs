@@ -1,0 +1,79 @@
+//! `history`: what keys were, revision by revision.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use detcd_core::mvcc::KeyValue;
+use detcd_io::store::buckets::{Bucket, RowKind};
+
+use super::source::Source;
+use super::times::{self, Times};
+use crate::command_line::Word;
+use crate::failure::{Exit, Outcome};
+use crate::output::json::{self, Object};
+use crate::output::{Printer, note, text};
+
+/// Prints each change of a key that is not compacted, oldest first; of a detcd's directory, with its time.
+#[derive(Args)]
+pub(super) struct History {
+    /// The key.
+    key: Word,
+    /// A backup, or a data directory.
+    #[arg(required_unless_present = "data_dir")]
+    file: Option<PathBuf>,
+    /// The same as FILE.
+    #[arg(long, conflicts_with = "file")]
+    data_dir: Option<PathBuf>,
+    /// All keys that begin with KEY.
+    #[arg(long)]
+    prefix: bool,
+    /// Leaves the values out.
+    #[arg(long)]
+    keys_only: bool,
+}
+
+impl History {
+    pub(super) fn run(self, patience: Duration, printer: Printer) -> Outcome {
+        let path = self.file.as_ref().or(self.data_dir.as_ref()).expect("one of them is required");
+        let source = Source::open(path, patience)?;
+        let times = if path.is_dir() { Times::read(path)? } else { Times::default() };
+        let mut printed = None;
+        source.scan(Bucket::Key.name(), &mut |key, value| {
+            let (kind, kv) = source.change(key, value)?;
+            let is_wanted = kv.key == self.key.0 || self.prefix && kv.key.starts_with(&self.key.0);
+            if is_wanted && !kv.key.is_empty() && printed.as_ref().is_none_or(Outcome::is_ok) {
+                printed = Some(self.print(printer, kind, &kv, times.time_of(kv.modified).map(times::text)));
+            }
+            Ok(())
+        })?;
+        if let compacted @ 1.. = source.compacted()? {
+            note(format!("Note: the history before revision {compacted} is compacted"));
+        }
+        printed.unwrap_or_else(|| {
+            Err(Exit::ERROR.because(format!("{} has no revision of {}", path.display(), text::quoted(&self.key.0))))
+        })
+    }
+
+    fn print(&self, printer: Printer, kind: RowKind, kv: &KeyValue, time: Option<String>) -> Outcome {
+        let name = if kind == RowKind::Put { "PUT" } else { "DELETE" };
+        let value = (kind == RowKind::Put && !self.keys_only).then_some(&kv.value);
+        let answer = printer.answer().simple(|out| {
+            let when = time.as_ref().map(|time| format!(", by {time}")).unwrap_or_default();
+            let lease = if kv.lease.0 == 0 { String::new() } else { format!(", lease {}", text::lease(kv.lease.0)) };
+            out.line(format!("revision {}{when}{lease}: {name} {}", kv.modified, text::one_line(&kv.key)));
+            value.into_iter().for_each(|value| out.value(value));
+        });
+        let answer = answer.json(|| {
+            let object = Object::default()
+                .with("revision", kv.modified)
+                .with_text("type", name)
+                .with("key", json::bytes(&kv.key));
+            let object =
+                object.with("create_revision", kv.created).with("version", kv.version).with("lease", kv.lease.0);
+            let object = value.into_iter().fold(object, |object, value| object.with("value", json::bytes(value)));
+            time.iter().fold(object, |object, time| object.with_text("time", time)).to_string()
+        });
+        answer.print()
+    }
+}

@@ -1,0 +1,45 @@
+//! A new LMDB store of the rows of a source, in bounded transactions.
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use bytes::Bytes;
+use detcd_io::fault::Fault;
+use detcd_io::store::backend::{Backend as _, Committed, RawRow};
+use detcd_io::store::buckets::Bucket;
+use detcd_io::store::lmdb::Lmdb;
+
+use super::now;
+use super::source::Source;
+use crate::output::progress::Progress;
+
+/// Of one transaction.
+const BATCH_BYTES: u64 = 8 << 20;
+
+/// Makes the store in `directory`, which does not exist yet.
+pub(super) fn copy(source: &Source, directory: &Path) -> Result<Lmdb, Fault> {
+    std::fs::create_dir(directory).map_err(Fault::disk("create", directory))?;
+    let (store, mut progress) = (Lmdb::open(directory)?, Progress::new("copying"));
+    let (mut rows, mut read, mut written) = (Vec::new(), 0, 0);
+    for bucket in Bucket::ALL {
+        source.scan(bucket.name(), &mut |key, value| {
+            rows.push(RawRow { bucket, key: Bytes::copy_from_slice(key), value: Some(Bytes::copy_from_slice(value)) });
+            read += (key.len() + value.len()) as u64;
+            if written + BATCH_BYTES <= read {
+                write(&store, &std::mem::take(&mut rows), directory)?;
+                written = read;
+                progress.bytes(written, source.size()?);
+            }
+            Ok(())
+        })?;
+    }
+    write(&store, &rows, directory).map(|()| store)
+}
+
+/// One durable transaction of the store at `path`.
+pub(super) fn write(store: &Lmdb, rows: &[RawRow], path: &Path) -> Result<(), Fault> {
+    match now(store.load(rows))? {
+        Committed::Done => Ok(()),
+        Committed::NoRoom => Err(Fault::disk("write", path)(ErrorKind::StorageFull.into())),
+    }
+}

@@ -1,0 +1,116 @@
+//! `migrate`. The stores of 3.5, 3.6 and 3.7 differ only in the row that names their version, which 3.5 does not have.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use detcd_core::membership::Version;
+use detcd_core::raft::{EntryKind, LogPosition};
+use detcd_io::boot::inspect::MemberPaths;
+use detcd_io::disk::RealDisk;
+use detcd_io::store::backend::RawRow;
+use detcd_io::store::buckets::{self, Bucket};
+use detcd_io::store::{STORAGE_VERSION, STORAGE_VERSION_LEAST};
+use detcd_io::wal;
+use detcd_proto::etcdserverpb::InternalRaftRequest;
+use prost::Message as _;
+
+use super::source::{Format, Source};
+use super::{ToolError, bbolt_copy, lmdb_copy, now};
+use crate::failure::{Exit, Outcome};
+use crate::output::note;
+
+const OLDEST: Version = Version::new(3, 5, 0);
+
+/// Marks a store as one of another version of etcd.
+#[derive(Args)]
+pub(super) struct Migrate {
+    /// Of a stopped detcd or etcd.
+    #[arg(long)]
+    data_dir: PathBuf,
+    /// The directory of its log, if that lies apart.
+    #[arg(long)]
+    wal_dir: Option<PathBuf>,
+    /// 3.5, 3.6 or 3.7.
+    #[arg(long, value_name = "X.Y")]
+    target_version: String,
+    /// Also if that version could not read the log, or is unknown.
+    #[arg(long)]
+    force: bool,
+}
+
+impl Migrate {
+    pub(super) fn run(self, patience: Duration) -> Outcome {
+        let target = self.target()?;
+        let source = Source::directory(&self.data_dir, patience)?;
+        let current = match source.row(Bucket::Meta, buckets::STORAGE_VERSION)? {
+            Some(row) => {
+                Version::parse(&String::from_utf8_lossy(&row)).ok_or_else(|| source.damaged("its version is none"))?
+            }
+            None if source.row(Bucket::Meta, buckets::APPLIED_TERM)?.is_some() => OLDEST,
+            None => {
+                return Err(Exit::ERROR
+                    .because("missing term information")
+                    .hint("the store is older than 3.5: start etcd 3.5 on it once"));
+            }
+        };
+        if current == target {
+            note("storage version up-to-date");
+            return Ok(());
+        }
+        match self.obstacle(current, target)? {
+            Some(obstacle) if self.force => note(format!("normal migrate failed, trying with force: {obstacle}")),
+            Some(obstacle) => return Err(Exit::ERROR.because(obstacle)),
+            None => {}
+        }
+        let (key, value) =
+            (buckets::STORAGE_VERSION, (STORAGE_VERSION_LEAST <= target).then(|| target.to_string().into_bytes()));
+        match &source.format {
+            Format::Bbolt(_) => bbolt_copy::replace(&source, &[(key.into(), value)].into())?,
+            Format::Lmdb(store) => {
+                lmdb_copy::write(
+                    store,
+                    &[RawRow { bucket: Bucket::Meta, key: key.into(), value: value.map(Into::into) }],
+                    &source.path,
+                )?;
+            }
+        }
+        note(format!("updated storage version from {current} to {target}"));
+        Ok(())
+    }
+
+    fn target(&self) -> Outcome<Version> {
+        let text = &self.target_version;
+        let parsed = text
+            .split_once('.')
+            .and_then(|(major, minor)| Some(Version::new(major.parse().ok()?, minor.parse().ok()?, 0)));
+        match parsed {
+            Some(target) if OLDEST <= target => Ok(target),
+            Some(_) => {
+                Err(Exit::BAD_ARGUMENTS.because(format!("target version {text:?} not supported. Minimal \"3.5\"")))
+            }
+            None => {
+                Err(Exit::BAD_ARGUMENTS.because(format!("wrong target version format, expected \"X.Y\", got {text:?}")))
+            }
+        }
+    }
+
+    fn obstacle(&self, current: Version, target: Version) -> Result<Option<String>, ToolError> {
+        if STORAGE_VERSION < current.max(target) {
+            return Ok(Some(format!(
+                "cannot create migration plan: version \"{}\" is not supported",
+                current.max(target)
+            )));
+        }
+        let places = MemberPaths::new(self.data_dir.clone(), self.wal_dir.clone());
+        let log = now(wal::read_newest(&RealDisk::default(), &places.wal_dir, LogPosition::ZERO))?;
+        // No other entry is newer than 3.5.
+        let requests = log.entries.into_iter().filter(|entry| entry.kind == EntryKind::Normal);
+        let tests =
+            requests.filter_map(|entry| InternalRaftRequest::decode(entry.payload).ok()?.downgrade_version_test);
+        let needed = tests.map(|test| Version::parse(&test.ver).unwrap_or(OLDEST).max(STORAGE_VERSION_LEAST)).max();
+        Ok(needed.filter(|needed| target < current.min(*needed)).map(|needed| {
+            format!("cannot downgrade storage, WAL contains newer entries, as the target version ({target}) is lower than the version ({needed}) detected from WAL logs")
+        }))
+    }
+}

@@ -1,0 +1,79 @@
+//! Between times and revisions, by what a member has noted: [`detcd_io::revision_times`].
+
+use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
+
+use detcd_io::fault::Fault;
+use detcd_io::revision_times::{self, RevisionTime};
+use time::OffsetDateTime;
+use time::format_description::well_known::Iso8601;
+
+#[derive(Default)]
+pub(super) struct Times(Vec<RevisionTime>);
+
+impl Times {
+    pub(super) fn read(data_dir: &Path) -> Result<Self, Fault> {
+        let mut times =
+            revision_times::read(&data_dir.join("member")).map_err(Fault::disk("read the times of", data_dir))?;
+        // A member that replays its log after a crash comes to some revisions twice.
+        times.dedup_by(|later, earlier| later.revision <= earlier.revision);
+        Ok(Self(times))
+    }
+
+    /// By when a revision was there. Of those before the first note nobody knows.
+    pub(super) fn time_of(&self, revision: i64) -> Option<u64> {
+        let place = self.0.partition_point(|noted| noted.revision < revision);
+        self.0.get(place).filter(|noted| place > 0 || noted.revision == revision).map(|noted| noted.millis)
+    }
+
+    /// The newest revision that was certainly there by then, also if the clock was set back later. The error is the cause.
+    pub(super) fn revision_at(&self, millis: u64) -> Result<i64, String> {
+        let first = self.0.first().ok_or("has no times of revisions, which only detcd notes: give --to-revision")?;
+        let last = self.0.iter().take_while(|noted| noted.millis <= millis).last();
+        last.map(|noted| noted.revision)
+            .ok_or_else(|| format!("knows times only from {} on: give --to-revision", text(first.millis)))
+    }
+}
+
+pub(super) fn text(millis: u64) -> String {
+    detcd_server::log::timestamp(UNIX_EPOCH + Duration::from_millis(millis)).replace("000Z", "Z")
+}
+
+/// Milliseconds since 1970. Without its zone a time could be hours off, so it is refused.
+pub(super) fn parse(text: &str) -> Result<u64, &'static str> {
+    let text = text.trim().to_uppercase().replace("UTC", "Z");
+    let text = if text.contains('T') { text } else { text.replacen(' ', "T", 1) }.replace(' ', "");
+    // Go's logs have colons in the time and none in the zone. Without any, both are ISO 8601.
+    let basic = text.split_once('T').map(|(day, time)| format!("{}T{}", day.replace('-', ""), time.replace(':', "")));
+    let time = basic.and_then(|basic| OffsetDateTime::parse(&basic, &Iso8601::PARSING).ok());
+    let millis = time.and_then(|time| u64::try_from((time.unix_timestamp_nanos() + 500) / 1_000_000).ok());
+    millis.ok_or("write day, time and zone, like 2026-03-01T14:05:00Z or \"2026-03-01 15:05 +01:00\"")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_are_read_as_people_and_logs_write_them_but_not_without_a_zone() {
+        for time in [
+            "1970-01-02T00:01:00Z",
+            "1970-01-02 00:01 utc",
+            "1970-01-02 01:01:00 +01:00",
+            "1970-01-01T19:01:00.000-0500",
+        ] {
+            assert_eq!(parse(time), Ok(86_460_000), "{time}");
+        }
+        assert!((0..1000).all(|millis| parse(&text(millis)) == Ok(millis)));
+        assert!(parse("1970-01-02 00:01:00").is_err());
+    }
+
+    #[test]
+    fn a_clock_that_was_set_back_brings_in_nothing_later() {
+        let times = Times(
+            [(10, 2), (20, 5), (30, 6), (15, 9)].map(|(millis, revision)| RevisionTime { millis, revision }).into(),
+        );
+        assert_eq!([9, 10, 29].map(|millis| times.revision_at(millis).ok()), [None, Some(2), Some(5)]);
+        assert_eq!([1, 2, 3, 10].map(|revision| times.time_of(revision)), [None, Some(10), Some(20), None]);
+    }
+}

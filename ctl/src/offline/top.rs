@@ -1,0 +1,47 @@
+//! `top` of a file: its writes are all that no compaction has removed.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use detcd_core::mvcc::key_range::KeyRange;
+use detcd_io::store::buckets::{Bucket, RowKind};
+
+use super::source::Source;
+use crate::failure::Outcome;
+use crate::output::Printer;
+use crate::output::text::size;
+use crate::usage::{self, Usage, UsageOptions};
+
+/// Shows what fills a store, its history included: prefixes, keys and leases.
+#[derive(Args)]
+pub(super) struct Top {
+    /// A backup, or a data directory.
+    file: PathBuf,
+    #[command(flatten)]
+    options: UsageOptions,
+}
+
+impl Top {
+    pub(super) fn run(self, patience: Duration, printer: Printer) -> Outcome {
+        let (source, mut usage) = (Source::open(&self.file, patience)?, Usage::default());
+        source.scan(Bucket::Key.name(), &mut |key, value| {
+            let (kind, kv) = source.change(key, value)?;
+            // A restore that bumps the revision leaves a row without a key.
+            if !kv.key.is_empty() && kv.key.starts_with(&self.options.prefix.0) {
+                usage.on_write(&kv.key, (kind == RowKind::Put).then_some(&kv.value), kv.lease.0);
+            }
+            Ok(())
+        })?;
+        let (all, file) = (usage.totals(&KeyRange::all()), source.size()?);
+        let summary = format!(
+            "{} keys hold {}. With their history that is {} writes of {}, in a store of {}.",
+            all.keys,
+            size(all.bytes),
+            all.writes,
+            size(all.written),
+            size(file)
+        );
+        usage::print(printer, &summary, all.json().with("db_size", file), &usage.sections(&self.options))
+    }
+}

@@ -1,0 +1,97 @@
+//! JSON as Go writes its structs, which is not what the gateway writes: numbers are numbers, enums too, and what is zero is left out.
+
+use std::fmt::{self, Display};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use detcd_io::codec::json::go_json;
+use detcd_io::codec::wire::{self, Value};
+use detcd_proto::schema::{Field, Kind, METHODS, Message};
+
+/// A response whose fields are known.
+pub(crate) trait Described: prost::Message + Sized {
+    /// The method that answers with it.
+    const METHOD: &'static str;
+}
+
+/// An object that keeps the order of its members. Their values are JSON already.
+#[derive(Default)]
+pub(crate) struct Object(Vec<(&'static str, String)>);
+
+impl Object {
+    pub(crate) fn with(mut self, name: &'static str, json: impl Display) -> Self {
+        self.0.push((name, json.to_string()));
+        self
+    }
+
+    pub(crate) fn with_text(self, name: &'static str, text: &str) -> Self {
+        self.with(name, go_json(text))
+    }
+
+    pub(crate) fn get(&self, wanted: &str) -> Option<&str> {
+        self.0.iter().find(|(name, _)| *name == wanted).map(|(_, json)| json.as_str())
+    }
+}
+
+impl Display for Object {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str("{")?;
+        for (place, (name, json)) in self.0.iter().enumerate() {
+            write!(out, "{}\"{name}\":{json}", if place == 0 { "" } else { "," })?;
+        }
+        out.write_str("}")
+    }
+}
+
+pub(crate) fn array(items: impl IntoIterator<Item: Display>) -> String {
+    format!("[{}]", items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(","))
+}
+
+/// As Go writes a slice that nothing was ever added to.
+pub(crate) fn array_or_null(items: impl IntoIterator<Item: Display>) -> String {
+    Some(array(items)).filter(|json| json != "[]").unwrap_or_else(|| "null".to_owned())
+}
+
+pub(crate) fn bytes(bytes: &[u8]) -> String {
+    format!("\"{}\"", STANDARD.encode(bytes))
+}
+
+pub(crate) fn message(message: &impl Described) -> String {
+    object(message, false).to_string()
+}
+
+/// The fields of a message; with `hex_ids`, the ids of members and clusters are hexadecimal text.
+pub(crate) fn object<M: Described>(message: &M, hex_ids: bool) -> Object {
+    let method = METHODS.iter().find(|method| method.path == M::METHOD).expect("only etcd's messages are printed");
+    decode(method.output, &message.encode_to_vec(), hex_ids)
+}
+
+fn decode(schema: &Message, mut encoded: &[u8], hex_ids: bool) -> Object {
+    let found: Vec<_> = std::iter::from_fn(|| wire::field(&mut encoded)).collect();
+    let mut object = Object::default();
+    for field in schema.fields {
+        let own = found.iter().filter(|(number, _)| *number == u64::from(field.number));
+        let values: Vec<String> = own.map(|(_, found)| value(field, *found, hex_ids)).collect();
+        object = match values.first() {
+            None => object,
+            Some(_) if field.is_repeated => object.with(field.name, array(values)),
+            // The only choice in responses is that of a transaction's.
+            Some(one) if field.oneof.is_some() => object.with("Response", Object::default().with(field.name, one)),
+            Some(one) => object.with(field.name, one),
+        };
+    }
+    object
+}
+
+fn value(field: &Field, value: Value<'_>, hex_ids: bool) -> String {
+    let is_id = ["ID", "cluster_id", "member_id"].contains(&field.name);
+    match (field.kind, value) {
+        (Kind::Bool, Value::Number(number)) => (number != 0).to_string(),
+        (Kind::Uint64, Value::Number(id)) if hex_ids && is_id => format!("\"{id:x}\""),
+        (Kind::Uint64, Value::Number(number)) => number.to_string(),
+        (_, Value::Number(number)) => number.cast_signed().to_string(),
+        (Kind::Text, Value::Bytes(text)) => go_json(&String::from_utf8_lossy(text)),
+        (Kind::Message(schema), Value::Bytes(encoded)) => decode(schema, encoded, hex_ids).to_string(),
+        (_, Value::Bytes(other) | Value::Fixed(other)) => bytes(other),
+    }
+}

@@ -1,0 +1,169 @@
+//! What the tools print: one answer in the format that was asked for.
+//!
+//! Invariant: no control character of a key, value or name reaches a terminal, unless `--raw` or `-w protobuf` asks for it.
+
+pub(crate) mod fields;
+pub(crate) mod json;
+pub(crate) mod progress;
+mod readable;
+pub(crate) mod table;
+pub(crate) mod text;
+
+use std::io::{self, ErrorKind, IsTerminal as _, Write as _};
+
+use clap::ValueEnum;
+use detcd_proto::mvccpb::KeyValue;
+
+use self::fields::Fields;
+use crate::failure::{Exit, Outcome};
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
+pub(crate) enum Format {
+    Simple,
+    Fields,
+    Json,
+    Protobuf,
+    Table,
+}
+
+/// How answers are printed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Printer {
+    pub(crate) format: Format,
+    /// Keys and values, or ids, in hexadecimal.
+    pub(crate) is_hex: bool,
+    /// Whether a person reads it.
+    pub(crate) is_terminal: bool,
+}
+
+/// One answer. Its command offers each form that it has; only the one that was asked for is made.
+#[must_use]
+pub(crate) struct Answer {
+    printer: Printer,
+    bytes: Option<Vec<u8>>,
+}
+
+/// The simple form.
+pub(crate) struct Lines {
+    printer: Printer,
+    bytes: Vec<u8>,
+}
+
+impl Printer {
+    pub(crate) fn new(format: &str, is_hex: bool, is_raw: bool) -> Outcome<Self> {
+        let format = Format::from_str(format, true).map_err(|_| {
+            Exit::UNSUPPORTED
+                .because("unsupported output format")
+                .hint("-w takes simple, fields, json, protobuf or table")
+        })?;
+        Ok(Self { format, is_hex, is_terminal: !is_raw && io::stdout().is_terminal() })
+    }
+
+    pub(crate) const fn answer(self) -> Answer {
+        Answer { printer: self, bytes: None }
+    }
+}
+
+impl Answer {
+    fn offer(mut self, format: Format, make: impl FnOnce(Printer) -> Vec<u8>) -> Self {
+        if self.printer.format == format && self.bytes.is_none() {
+            self.bytes = Some(make(self.printer));
+        }
+        self
+    }
+
+    pub(crate) fn simple(self, write: impl FnOnce(&mut Lines)) -> Self {
+        self.offer(Format::Simple, |printer| {
+            let mut lines = Lines { printer, bytes: Vec::new() };
+            write(&mut lines);
+            lines.bytes
+        })
+    }
+
+    /// A simple form of one line.
+    pub(crate) fn line(self, line: impl AsRef<[u8]>) -> Self {
+        self.simple(|lines| lines.line(line))
+    }
+
+    pub(crate) fn fields(self, write: impl FnOnce(&mut Fields)) -> Self {
+        self.offer(Format::Fields, |printer| {
+            let mut fields = Fields::new(printer.is_hex);
+            write(&mut fields);
+            fields.into_bytes()
+        })
+    }
+
+    pub(crate) fn json(self, make: impl FnOnce() -> String) -> Self {
+        self.offer(Format::Json, |_| (make() + "\n").into())
+    }
+
+    /// JSON and protobuf of a message as it is, unless they were offered before.
+    pub(crate) fn message(self, message: &impl json::Described) -> Self {
+        self.json(|| json::message(message)).offer(Format::Protobuf, |_| message.encode_to_vec())
+    }
+
+    /// A table, and its rows with commas as the simple form, unless one was offered before.
+    pub(crate) fn rows(self, head: &[&str], rows: &[Vec<String>]) -> Self {
+        let answer = self.simple(|lines| rows.iter().for_each(|row| lines.line(row.join(", "))));
+        answer.table(|| table::boxed(head, rows))
+    }
+
+    pub(crate) fn table(self, make: impl FnOnce() -> String) -> Self {
+        self.offer(Format::Table, |_| make().into())
+    }
+
+    pub(crate) fn print(self) -> Outcome {
+        let Printer { format, is_terminal, .. } = self.printer;
+        match self.bytes {
+            Some(bytes) if is_terminal && format != Format::Protobuf => print(text::harmless(&bytes).as_bytes()),
+            Some(bytes) => print(&bytes),
+            None => {
+                let message = format!("{format:?} not supported as output format").to_lowercase();
+                Err(Exit::UNSUPPORTED.because(message).hint("the command was carried out; -w json is always there"))
+            }
+        }
+    }
+}
+
+impl Lines {
+    pub(crate) fn line(&mut self, line: impl AsRef<[u8]>) {
+        self.bytes.extend_from_slice(line.as_ref());
+        self.bytes.push(b'\n');
+    }
+
+    pub(crate) fn key_value(&mut self, kv: &KeyValue) {
+        match self.printer.is_hex {
+            true => self.line(text::hex(&kv.key)),
+            false => self.line(&kv.key),
+        }
+        self.value(&kv.value);
+    }
+
+    pub(crate) fn value(&mut self, value: &[u8]) {
+        match self.printer {
+            Printer { is_hex: true, .. } => self.line(text::hex(value)),
+            Printer { is_terminal: true, .. } => self.line(readable::value(value)),
+            Printer { .. } => self.line(value),
+        }
+    }
+}
+
+/// To standard output, at once.
+pub(crate) fn print(bytes: &[u8]) -> Outcome {
+    let mut out = io::stdout().lock();
+    out.write_all(bytes).and_then(|()| out.flush()).map_err(|error| match error.kind() {
+        ErrorKind::BrokenPipe => Exit::CLOSED_PIPE.silently(),
+        _ => Exit::IO.because(format!("cannot write the output: {error}")),
+    })
+}
+
+/// A line that is the same in all formats.
+pub(crate) fn print_line(line: impl AsRef<[u8]>) -> Outcome {
+    Printer::new("simple", false, false)?.answer().line(line).print()
+}
+
+/// A line on standard error.
+pub(crate) fn note(line: impl AsRef<[u8]>) {
+    // There is nobody else to tell.
+    let _ = writeln!(io::stderr(), "{}", text::harmless(line.as_ref()));
+}

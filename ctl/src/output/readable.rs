@@ -1,0 +1,107 @@
+//! Values for people: JSON is indented, and an object of Kubernetes is shown field by field.
+
+use detcd_io::codec::wire::{self, Value};
+use serde::de::IgnoredAny;
+
+use super::text;
+
+/// What Kubernetes writes before an object in protobuf.
+const KUBERNETES: &[u8] = b"k8s\0";
+/// And before an encrypted one.
+const ENCRYPTED: &[u8] = b"k8s:enc:";
+/// Nothing is indented further.
+const DEPTH_MAX: usize = 24;
+
+pub(super) fn value(value: &[u8]) -> String {
+    if let Some(object) = value.strip_prefix(KUBERNETES).and_then(kubernetes) {
+        return object;
+    }
+    match std::str::from_utf8(value) {
+        Err(_) if value.starts_with(ENCRYPTED) => {
+            format!("(encrypted by Kubernetes, {})", text::size(value.len() as u64))
+        }
+        Ok(json) if json.starts_with(['{', '[']) && serde_json::from_str::<IgnoredAny>(json).is_ok() => indented(json),
+        _ => text::harmless(value),
+    }
+}
+
+/// Changes only white space: a parser would reorder keys and round numbers.
+fn indented(json: &str) -> String {
+    let (mut out, mut depth, mut is_text, mut is_escaped, mut last) = (String::new(), 0, false, false, ' ');
+    for letter in json.chars() {
+        if is_text {
+            (is_text, is_escaped) = (is_escaped || letter != '"', !is_escaped && letter == '\\');
+        } else if letter.is_whitespace() {
+            continue;
+        } else {
+            let (has_opened, closes) = (matches!(last, '{' | '['), matches!(letter, '}' | ']'));
+            depth = depth + usize::from(has_opened) - usize::from(closes);
+            if has_opened != closes || last == ',' {
+                new_line(depth, &mut out);
+            } else if last == ':' {
+                out.push(' ');
+            }
+            (is_text, last) = (letter == '"', letter);
+        }
+        out.push(letter);
+    }
+    out
+}
+
+fn new_line(depth: usize, out: &mut String) {
+    out.push('\n');
+    out.push_str(&"  ".repeat(depth.min(DEPTH_MAX)));
+}
+
+/// The envelope names the type. The names of fields are not stored, so their numbers stand for them.
+fn kubernetes(envelope: &[u8]) -> Option<String> {
+    let [(1, Value::Bytes(named)), (2, Value::Bytes(object)), ..] = fields(envelope)?[..] else { return None };
+    let [(1, Value::Bytes(version)), (2, Value::Bytes(kind))] = fields(named)?[..] else { return None };
+    let mut out = format!("Kubernetes {} {}", text::harmless(version), text::harmless(kind));
+    tree(&fields(object)?, 1, &mut out);
+    Some(out)
+}
+
+fn fields(mut message: &[u8]) -> Option<Vec<(u64, Value<'_>)>> {
+    let mut fields = Vec::new();
+    while !message.is_empty() {
+        fields.push(wire::field(&mut message).filter(|(number, _)| *number > 0)?);
+    }
+    Some(fields)
+}
+
+fn tree(message: &[(u64, Value<'_>)], depth: usize, out: &mut String) {
+    // Kubernetes writes empty fields, too.
+    for (number, value) in message.iter().filter(|(_, value)| *value != Value::Bytes(b"")) {
+        new_line(depth, out);
+        out.push_str(&format!("{number}:"));
+        match *value {
+            Value::Number(value) => out.push_str(&format!(" {}", value.cast_signed())),
+            Value::Bytes(bytes) | Value::Fixed(bytes) => match fields(bytes) {
+                Some(inner) if depth < DEPTH_MAX && bytes.iter().any(u8::is_ascii_control) => {
+                    tree(&inner, depth + 1, out)
+                }
+                _ => out.push_str(&format!(" {}", text::quoted(bytes))),
+            },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn json_keeps_its_order_numbers_and_texts() {
+        let shown = value(br#"{"z":1.10, "a":["{\",\\",{ }]}"#);
+        assert_eq!(shown, "{\n  \"z\": 1.10,\n  \"a\": [\n    \"{\\\",\\\\\",\n    {}\n  ]\n}");
+        assert_eq!(value(b"{no, json}"), "{no, json}");
+    }
+
+    #[test]
+    fn an_object_of_kubernetes_shows_its_type_and_fields() {
+        let pod = b"k8s\0\x0a\x09\x0a\x02v1\x12\x03Pod\x12\x0b\x0a\x09\x0a\x03web\x12\x00\x38\x02";
+        assert_eq!(value(pod), "Kubernetes v1 Pod\n  1:\n    1: \"web\"\n    7: 2");
+        assert_eq!(value(&pod[..5]), "k8s\\x00\n");
+    }
+}

@@ -1,0 +1,44 @@
+//! Tables: in boxes, as etcd's tools draw them, and in bare columns.
+
+use unicode_width::UnicodeWidthStr as _;
+
+fn widths(head: &[&str], rows: &[Vec<String>]) -> Vec<usize> {
+    let widest =
+        |(column, head): (usize, &&str)| rows.iter().map(|row| row[column].trim().width()).fold(head.len(), usize::max);
+    head.iter().enumerate().map(widest).collect()
+}
+
+/// Heads in the middle of their columns, cells at their right.
+pub(crate) fn boxed(head: &[&str], rows: &[Vec<String>]) -> String {
+    let widths = widths(head, rows);
+    let rule = |left: &str, middle: &str, right: &str| {
+        let parts: Vec<String> = widths.iter().map(|width| "─".repeat(width + 2)).collect();
+        format!("{left}{}{right}\n", parts.join(middle))
+    };
+    let line = |cells: Vec<String>| format!("│ {} │\n", cells.join(" │ "));
+    let mut text = rule("┌", "┬", "┐");
+    text += &line(head.iter().zip(&widths).map(|(head, width)| format!("{:^width$}", head.to_uppercase())).collect());
+    if !rows.is_empty() {
+        text += &rule("├", "┼", "┤");
+    }
+    for row in rows {
+        text += &line(row.iter().zip(&widths).map(|(cell, width)| at_right(cell.trim(), *width)).collect());
+    }
+    text + &rule("└", "┴", "┘")
+}
+
+/// Figures at the right of their columns, and last a name of any length.
+pub(crate) fn bare(head: &[&str], rows: &[Vec<String>]) -> String {
+    let mut widths = widths(head, rows);
+    widths[head.len() - 1] = 0;
+    let head: Vec<String> = head.iter().map(|head| head.to_uppercase()).collect();
+    let line = |row: &Vec<String>| {
+        let cells: Vec<String> = row.iter().zip(&widths).map(|(cell, width)| at_right(cell, *width)).collect();
+        cells.join("  ") + "\n"
+    };
+    std::iter::once(&head).chain(rows).map(line).collect()
+}
+
+fn at_right(cell: &str, width: usize) -> String {
+    " ".repeat(width.saturating_sub(cell.width())) + cell
+}

@@ -1,0 +1,110 @@
+//! Bytes, sizes and times as text, in the forms that Go's tools have.
+
+use std::time::Duration;
+
+use detcd_server::flags::value::format_duration;
+
+/// What stands behind a backslash, and for what.
+pub(crate) const ESCAPES: [(u8, u8); 9] =
+    [(b'a', 7), (b'b', 8), (b't', 9), (b'n', 10), (b'v', 11), (b'f', 12), (b'r', 13), (b'"', b'"'), (b'\\', b'\\')];
+
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect()
+}
+
+/// In double quotes, as Go's `%q`.
+pub(crate) fn quoted(bytes: impl AsRef<[u8]>) -> String {
+    format!("\"{}\"", escaped(bytes.as_ref(), |letter| is_printable(letter) && !matches!(letter, '"' | '\\')))
+}
+
+/// Text that a terminal shows and does not obey.
+pub(crate) fn harmless(bytes: &[u8]) -> String {
+    escaped(bytes, |letter| !letter.is_control() || matches!(letter, '\n' | '\t'))
+}
+
+/// The same on one line.
+pub(crate) fn one_line(bytes: &[u8]) -> String {
+    escaped(bytes, is_printable)
+}
+
+fn is_printable(letter: char) -> bool {
+    if letter.is_ascii() {
+        return !letter.is_ascii_control();
+    }
+    // Rust escapes what Go does, and accents only at the beginning of a text.
+    String::from_iter(['a', letter]).escape_debug().count() == 2
+}
+
+fn escaped(bytes: &[u8], stays: fn(char) -> bool) -> String {
+    let mut out = String::with_capacity(bytes.len());
+    for chunk in bytes.utf8_chunks() {
+        for letter in chunk.valid().chars() {
+            if stays(letter) {
+                out.push(letter);
+                continue;
+            }
+            out += &match (ESCAPES.iter().find(|(_, meant)| char::from(*meant) == letter), u32::from(letter)) {
+                (Some((name, _)), _) => format!("\\{}", char::from(*name)),
+                (None, code @ ..0x80) => format!("\\x{code:02x}"),
+                (None, code @ 0x80..0x1_0000) => format!("\\u{code:04x}"),
+                (None, code) => format!("\\U{code:08x}"),
+            };
+        }
+        out += &hex(chunk.invalid());
+    }
+    out
+}
+
+pub(crate) fn lease(id: i64) -> String {
+    if id < 0 { format!("-{:015x}", id.unsigned_abs()) } else { format!("{id:016x}") }
+}
+
+pub(crate) fn duration(time: Duration) -> String {
+    format_duration(i64::try_from(time.as_nanos()).unwrap_or(i64::MAX))
+}
+
+/// A length as people say it: three digits at most and a decimal unit.
+pub(crate) fn size(bytes: u64) -> String {
+    const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
+    if bytes < 10 {
+        return format!("{bytes} B");
+    }
+    let (mut unit, mut scale) = (0, 1_u64);
+    while bytes / scale >= 1000 {
+        scale *= 1000;
+        unit += 1;
+    }
+    // In tenths, rounded half up.
+    let tenths = (u128::from(bytes) * 10 + u128::from(scale) / 2) / u128::from(scale);
+    match tenths {
+        0..100 => format!("{}.{} {}", tenths / 10, tenths % 10, UNITS[unit]),
+        // Ten and more are shown without tenths, rounded half to even.
+        _ => {
+            let whole = tenths / 10 + u128::from(tenths % 10 > 5 || (tenths % 10 == 5 && tenths / 10 % 2 == 1));
+            format!("{whole} {}", UNITS[unit])
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lengths_are_told_as_etcd_tells_them() {
+        let told =
+            [0, 9, 10, 999, 1000, 9_949, 9_950, 24_576, 61_440, 999_999, 1_000_000, 16_801_792, u64::MAX].map(size);
+        let expected = [
+            "0 B", "9 B", "10 B", "999 B", "1.0 kB", "9.9 kB", "10 kB", "25 kB", "61 kB", "1000 kB", "1.0 MB", "17 MB",
+            "18 EB",
+        ];
+        assert_eq!(told, expected);
+    }
+
+    #[test]
+    fn control_characters_and_stray_bytes_are_escaped() {
+        let bytes = b"a\"\n\x1b[2J\xc2\x9b\xc3\xa9\xff";
+        assert_eq!(quoted(bytes), r#""a\"\n\x1b[2J\u009bé\xff""#);
+        assert_eq!(harmless(bytes), "a\"\n\\x1b[2J\\u009bé\\xff");
+    }
+}

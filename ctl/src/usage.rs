@@ -1,0 +1,200 @@
+//! What fills a store, and what is written to it: the report of `top`, of a cluster or of a file.
+//!
+//! Every key is held in memory, no value.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use clap::{Args, value_parser};
+use detcd_core::mvcc::key_range::KeyRange;
+
+use crate::command_line::Word;
+use crate::failure::Outcome;
+use crate::output::json::{self, Object};
+use crate::output::{Printer, table, text};
+
+#[derive(Args, Debug)]
+pub(crate) struct UsageOptions {
+    /// Only the keys that begin so.
+    #[arg(default_value = "", hide_default_value = true)]
+    pub(crate) prefix: Word,
+    /// Groups keys by so many parts of their path behind the prefix. Without it 2, and 1 behind a prefix; keys of Kubernetes by their resource.
+    #[arg(long, value_parser = value_parser!(u8).range(1..))]
+    depth: Option<u8>,
+    /// Rows of each table; 0 for all.
+    #[arg(long, default_value_t = 10)]
+    limit: usize,
+}
+
+/// Keys that are alive with their bytes, and changes with theirs.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Totals {
+    pub(crate) keys: u64,
+    pub(crate) bytes: u64,
+    pub(crate) writes: u64,
+    pub(crate) written: u64,
+}
+
+#[derive(Default)]
+pub(crate) struct Usage {
+    /// With the lease of each.
+    keys: BTreeMap<Box<[u8]>, (Totals, i64)>,
+}
+
+/// One table: figures, and last what they are of.
+pub(crate) struct Section {
+    /// In JSON.
+    pub(crate) name: &'static str,
+    pub(crate) head: &'static [&'static str],
+    pub(crate) rows: Vec<(Vec<u64>, String)>,
+}
+
+impl Totals {
+    pub(crate) fn json(self) -> Object {
+        let alive = Object::default().with("keys", self.keys).with("size", self.bytes);
+        alive.with("writes", self.writes).with("written", self.written)
+    }
+
+    const fn plus(self, other: Self) -> Self {
+        Self {
+            keys: self.keys + other.keys,
+            bytes: self.bytes + other.bytes,
+            writes: self.writes + other.writes,
+            written: self.written + other.written,
+        }
+    }
+}
+
+impl Usage {
+    /// A put, or without a value a delete.
+    pub(crate) fn on_write(&mut self, key: &[u8], value: Option<&[u8]>, lease: i64) {
+        let (totals, leased) = self.keys.entry(key.into()).or_default();
+        let bytes = (key.len() + value.unwrap_or_default().len()) as u64;
+        (totals.keys, totals.bytes, *leased) = if value.is_some() { (1, bytes, lease) } else { (0, 0, *leased) };
+        totals.writes += 1;
+        totals.written += bytes;
+    }
+
+    pub(crate) fn forget_writes(&mut self) {
+        self.keys.retain(|_, (totals, _)| {
+            (totals.writes, totals.written) = (0, 0);
+            totals.keys > 0
+        });
+    }
+
+    /// Only the keys that were written.
+    pub(crate) fn changed(&self) -> Self {
+        let changed = self.keys.iter().filter(|(_, (totals, _))| totals.writes > 0);
+        Self { keys: changed.map(|(key, facts)| (key.clone(), *facts)).collect() }
+    }
+
+    pub(crate) fn totals(&self, range: &KeyRange) -> Totals {
+        let inside = range.bounds(None).into_iter().flat_map(|bounds| self.keys.range::<[u8], _>(bounds));
+        inside.fold(Totals::default(), |sum, (_, (totals, _))| sum.plus(*totals))
+    }
+
+    pub(crate) fn sections(&self, options: &UsageOptions) -> Vec<Section> {
+        let (mut prefixes, mut leases) = (BTreeMap::<&[u8], Totals>::new(), BTreeMap::<i64, Totals>::new());
+        for (key, (totals, lease)) in &self.keys {
+            for sum in [prefixes.entry(options.group(key)).or_default(), leases.entry(*lease).or_default()] {
+                *sum = sum.plus(*totals);
+            }
+        }
+        leases.remove(&0);
+        let keys = || self.keys.iter().map(|(key, (totals, _))| (&**key, *totals));
+        let row = |sum: Totals, name| (vec![sum.keys, sum.bytes, sum.writes, sum.written], name);
+        let prefixes = options.first(prefixes, |(_, sum)| sum.bytes.max(sum.written));
+        let prefixes = prefixes.map(|(prefix, sum)| row(sum, text::one_line(prefix) + "*")).collect();
+        let leases = options.first(leases, |(_, sum)| (sum.writes, sum.bytes));
+        let leases = leases.map(|(id, sum)| row(sum, text::lease(id))).collect();
+        let largest = options.first(keys().filter(|(_, sum)| sum.keys > 0), |(_, sum)| sum.bytes);
+        let largest = largest.map(|(key, sum)| (vec![sum.bytes], text::one_line(key))).collect();
+        let busiest = options.first(keys().filter(|(_, sum)| sum.writes > 0), |(_, sum)| (sum.writes, sum.written));
+        let busiest = busiest.map(|(key, sum)| (vec![sum.writes, sum.written], text::one_line(key))).collect();
+        vec![
+            Section { name: "prefixes", head: &["keys", "size", "writes", "written", "prefix"], rows: prefixes },
+            Section { name: "largest_keys", head: &["size", "largest key"], rows: largest },
+            Section { name: "busiest_keys", head: &["writes", "written", "busiest key"], rows: busiest },
+            Section { name: "leases", head: &["keys", "size", "writes", "written", "lease"], rows: leases },
+        ]
+    }
+}
+
+impl UsageOptions {
+    /// The rows that are shown: those that weigh most.
+    pub(crate) fn first<T, W: Ord>(
+        &self,
+        all: impl IntoIterator<Item = T>,
+        weight: fn(&T) -> W,
+    ) -> std::vec::IntoIter<T> {
+        let mut all = Vec::from_iter(all);
+        all.sort_by_key(|row| Reverse(weight(row)));
+        if self.limit > 0 {
+            all.truncate(self.limit);
+        }
+        all.into_iter()
+    }
+
+    fn group<'a>(&self, key: &'a [u8]) -> &'a [u8] {
+        let given = self.prefix.0.len().min(key.len());
+        let second = key.strip_prefix(b"/registry/").and_then(|rest| rest.split(|byte| *byte == b'/').next());
+        // Custom resources stand behind their group, which is a domain.
+        let usual = if given > 0 { 1 } else { 2 + u8::from(second.is_some_and(|part| part.contains(&b'.'))) };
+        let ends = (given + 1..key.len()).filter(|place| key[*place] == b'/');
+        &key[..ends.take(self.depth.unwrap_or(usual).into()).last().map_or(given, |slash| slash + 1)]
+    }
+}
+
+impl Section {
+    fn cells(&self) -> Vec<Vec<String>> {
+        let cell = |(figure, head): (&u64, &&str)| match *head {
+            "size" | "written" | "sent" => text::size(*figure),
+            _ => figure.to_string(),
+        };
+        self.rows
+            .iter()
+            .map(|(figures, name)| figures.iter().zip(self.head).map(cell).chain([name.clone()]).collect())
+            .collect()
+    }
+
+    fn json(&self) -> String {
+        json::array(self.rows.iter().map(|(figures, name)| {
+            let named = Object::default().with_text("name", name);
+            figures.iter().zip(self.head).fold(named, |row, (figure, head)| row.with(head, figure))
+        }))
+    }
+}
+
+/// Prints a report. `summary` is its first lines, `facts` the same in JSON.
+pub(crate) fn print(printer: Printer, summary: &str, facts: Object, sections: &[Section]) -> Outcome {
+    let drawn = |draw: fn(&[&str], &[Vec<String>]) -> String| {
+        let filled = sections.iter().filter(|section| !section.rows.is_empty());
+        filled.fold(format!("{summary}\n"), |text, section| text + "\n" + &draw(section.head, &section.cells()))
+    };
+    printer
+        .answer()
+        .simple(|lines| lines.line(drawn(table::bare).trim_end()))
+        .table(|| drawn(table::boxed))
+        .json(|| sections.iter().fold(facts, |all, section| all.with(section.name, section.json())).to_string())
+        .print()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_grouped_by_their_path_and_those_of_kubernetes_by_resource() {
+        for (prefix, depth, key, group) in [
+            ("", None, "/registry/pods/default/web", "/registry/pods/"),
+            ("", None, "/registry/cilium.io/ciliumnodes/a", "/registry/cilium.io/ciliumnodes/"),
+            ("", Some(1), "/registry/pods/default/web", "/registry/"),
+            ("/registry/pods", None, "/registry/pods/default/web", "/registry/pods/default/"),
+            ("", None, "a/b", "a/"),
+            ("", None, "flat", ""),
+        ] {
+            let options = UsageOptions { prefix: Word(prefix.into()), depth, limit: 0 };
+            assert_eq!(options.group(key.as_bytes()), group.as_bytes(), "{key}");
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! Members that hang, die and come back under the client.
+
+use crate::member::{Member, eventually};
+
+#[test]
+fn a_write_passes_members_that_hang_or_are_gone() {
+    let (hanging, member) = (Member::new(), Member::new());
+    hanging.signal("STOP");
+    let endpoints = format!("unix://{},unix://gone,unix://c:1", hanging.path("c:1").display());
+    assert_eq!(member.run(&format!("ETCDCTL_ENDPOINTS={endpoints} detcdctl put a 1")), "OK\n");
+    hanging.signal("CONT");
+    assert_eq!([hanging.run("detcdctl get a"), member.run("detcdctl get a")], ["", "a\n1\n"]);
+}
+
+#[test]
+fn a_member_that_is_not_there_is_named_and_an_earlier_backup_stays() {
+    let member = Member::stopped();
+    member.refuses(
+        "echo old > b; ETCDCTL_COMMAND_TIMEOUT=1s detcdctl snapshot save b",
+        5,
+        "Hint: cannot reach unix://c:1",
+    );
+    assert_eq!(member.run("ls; cat b"), "b\nold\n");
+}
+
+#[test]
+fn a_watch_tells_each_change_once_across_a_restart_that_ends_its_token() {
+    let mut member = Member::new();
+    member.run("detcdctl put a 1; detcdctl user add root:r; detcdctl auth enable");
+    let watch = member.spawn("detcdctl --user root:r watch a --rev 1 2>errors", "seen");
+    eventually(|| member.read("seen") == "PUT\na\n1\n");
+    watch.signal("STOP");
+    // So that no replay of the log brings the token back.
+    member.run("detcdctl --user root:r compaction 2 --physical");
+    member.start("--data-dir d");
+    member.run("detcdctl --user root:r put a 2");
+    watch.signal("CONT");
+    eventually(|| member.read("seen").contains('2'));
+    assert_eq!(member.read("seen"), "PUT\na\n1\nPUT\na\n2\n");
+}
+
+#[test]
+fn a_lock_goes_to_the_next_only_when_its_holder_is_done_also_across_a_restart() {
+    let mut member = Member::new();
+    let holder = member.spawn("detcdctl lock job --ttl 120", "holder");
+    eventually(|| member.read("holder").starts_with("job/"));
+    let next = member.spawn("detcdctl lock job --ttl 120 -- sh -c 'cat state; exit 7' 2>errors", "next");
+    eventually(|| member.run("detcdctl get job/ --prefix").matches("job/").count() == 2);
+    member.start("--data-dir d");
+    member.run("echo done > state");
+    holder.signal("TERM");
+    assert_eq!((holder.wait(), next.wait(), member.read("next").as_str()), (Some(0), Some(7), "done\n"));
+    assert_eq!(member.run("detcdctl lease list"), "found 0 leases\n");
+}
+
+#[test]
+fn a_holder_that_cannot_renew_gives_up() {
+    let member = Member::new();
+    let holder = member.spawn("env ETCDCTL_COMMAND_TIMEOUT=3s detcdctl lock job --ttl 4", "holder");
+    eventually(|| member.read("holder").starts_with("job/"));
+    member.signal("STOP");
+    assert_eq!(holder.wait(), Some(1));
+    assert!(member.read("holder").ends_with("Error: session expired\n"));
+}
+
+#[test]
+fn a_transaction_may_come_from_an_editor_on_windows_but_not_cut_off() {
+    let member = Member::new();
+    assert_eq!(
+        member.run(r#"printf '\357\273\277LEASE("a")="0"\r\n\r\nput a 1\r\n\r\n\r\n' | detcdctl txn"#),
+        "SUCCESS\n\nOK\n"
+    );
+    member.refuses(r"printf '\nput a 2\n' | detcdctl txn", 3, "nothing was done");
+    assert_eq!(member.run("detcdctl get a"), "a\n1\n");
+}

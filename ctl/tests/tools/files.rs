@@ -1,0 +1,53 @@
+//! Commands of etcdutl on the stores of detcd, which etcdutl cannot read.
+
+use crate::member::Member;
+
+#[test]
+fn a_store_is_hashed_defragmented_migrated_and_restored_but_not_under_its_member() {
+    let mut member = Member::new();
+    member.run("for i in 1 2 3 4 5 6; do head -c 1000000 /dev/zero | detcdctl put a; done; detcdctl put a 1");
+    let hash = member.run("detcdctl compaction 8 --physical >/dev/null; detcdctl endpoint hashkv | cut -d ' ' -f 2");
+    member.refuses("detcdutl defrag --data-dir d --timeout 1ms", 1, "locked by another process");
+    member.refuses("detcdutl hashkv d/member/lmdb/data.mdb --timeout 1ms", 1, "locked by another process");
+    member.stop();
+    let length = || member.path("d/member/lmdb/data.mdb").metadata().unwrap().len();
+    let before = length();
+    member.run("chmod 640 d/member/lmdb/data.mdb; detcdutl defrag --data-dir d");
+    assert!(length() < before);
+    assert_eq!(member.run("stat -c %a d/member/lmdb/data.mdb"), "640\n");
+    assert_eq!(member.run("detcdutl hashkv d"), format!("{} 8, 8\n", hash.trim()));
+    assert!(
+        member
+            .run("detcdutl migrate --data-dir d --target-version 3.6; detcdutl snapshot status d")
+            .ends_with("3.6.0\n")
+    );
+    member.run("cp d/member/lmdb/data.mdb copy; detcdutl snapshot restore copy --skip-hash-check --data-dir r");
+    for directory in ["d", "r"] {
+        member.start(&format!("--data-dir {directory}"));
+        assert_eq!(member.run("detcdctl endpoint hashkv | cut -d ' ' -f 2"), hash, "{directory}");
+    }
+}
+
+/// What the real etcdutl 3.7.3 prints of the same files.
+#[test]
+fn a_status_is_printed_as_etcdutl_prints_it() {
+    let status = |words: &str| Member::stopped().run(&format!("detcdutl snapshot status \"$GOLDEN\"/{words}"));
+    assert_eq!(status("bbolt/mixed.db -w simple"), "8a441bc7, 67, 52, 61 kB, 3.7.0\n");
+    assert_eq!(
+        status("bbolt/mixed.db -w json"),
+        "{\"hash\":2319719367,\"revision\":67,\"totalKey\":52,\"totalSize\":61440,\"version\":\"3.7.0\"}\n"
+    );
+    assert_eq!(
+        status("bbolt/mixed.db -w fields"),
+        "\"Hash\" : 2319719367\n\"Revision\" : 67\n\"Keys\" : 52\n\"Size\" : 61440\n\"Version\" : 3.7.0\n"
+    );
+    let table = "\
+┌──────────┬──────────┬────────────┬────────────┬─────────┐
+│   HASH   │ REVISION │ TOTAL KEYS │ TOTAL SIZE │ VERSION │
+├──────────┼──────────┼────────────┼────────────┼─────────┤
+│ 8a441bc7 │       67 │         52 │      61 kB │   3.7.0 │
+└──────────┴──────────┴────────────┴────────────┴─────────┘
+";
+    assert_eq!(status("bbolt/mixed.db -w table"), table);
+    assert_eq!(status("etcd/restored/member/snap/db"), "3b6cb08f, 24, 14, 25 kB, 3.7.0\n");
+}

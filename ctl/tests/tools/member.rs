@@ -1,0 +1,118 @@
+//! A real detcd in a directory of its own, on sockets in that directory, and the tools beside it.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use tempfile::TempDir;
+
+pub(crate) struct Member {
+    process: Option<Running>,
+    root: TempDir,
+}
+
+/// Killed when dropped.
+pub(crate) struct Running(Child);
+
+impl Running {
+    pub(crate) fn signal(&self, name: &str) {
+        assert!(Command::new("sh").arg("-c").arg(format!("kill -{name} {}", self.0.id())).status().unwrap().success());
+    }
+
+    pub(crate) fn wait(mut self) -> Option<i32> {
+        eventually(|| self.0.try_wait().unwrap().is_some());
+        self.0.wait().unwrap().code()
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[track_caller]
+pub(crate) fn eventually(mut holds: impl FnMut() -> bool) {
+    let began = Instant::now();
+    while !holds() {
+        assert!(began.elapsed() < Duration::from_secs(60), "it never came to that");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+impl Member {
+    pub(crate) fn stopped() -> Self {
+        Self { process: None, root: tempfile::tempdir().unwrap() }
+    }
+
+    /// On the data directory `d`.
+    pub(crate) fn new() -> Self {
+        let mut member = Self::stopped();
+        member.start("--data-dir d");
+        member
+    }
+
+    /// Kills the one that runs.
+    pub(crate) fn start(&mut self, flags: &str) {
+        self.kill();
+        self.run("detcd --version || { echo 'build it first: cargo build -p detcd-server' >&2; false; }");
+        let urls = "--listen-client-urls unix://c:1 --advertise-client-urls unix://c:1 --listen-peer-urls unix://p:1";
+        self.process = Some(self.spawn(&format!("detcd {urls} --bcrypt-cost 4 {flags}"), "log"));
+        eventually(|| ["ready to serve", "fatal", "--help"].iter().any(|end| self.read("log").contains(end)));
+        assert!(self.read("log").contains("ready to serve"), "{}", self.read("log"));
+    }
+
+    pub(crate) fn kill(&mut self) {
+        self.process = None;
+    }
+
+    pub(crate) fn signal(&self, name: &str) {
+        self.process.as_ref().unwrap().signal(name);
+    }
+
+    pub(crate) fn stop(&mut self) {
+        self.signal("TERM");
+        self.process.take().unwrap().wait();
+    }
+
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.root.path().join(name)
+    }
+
+    pub(crate) fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.path(name)).unwrap_or_default()
+    }
+
+    fn shell(&self, script: &str) -> Command {
+        let built = Path::new(env!("CARGO_BIN_EXE_detcdctl")).parent().unwrap();
+        let mut shell = Command::new("sh");
+        shell.env_clear().env("PATH", format!("{}:{}", built.display(), std::env::var("PATH").unwrap()));
+        shell.env("GOLDEN", concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden"));
+        shell.env("ETCDCTL_ENDPOINTS", "unix://c:1").env("ETCDCTL_COMMAND_TIMEOUT", "60s");
+        shell.current_dir(self.root.path()).args(["-ec", script]).stdin(Stdio::null());
+        shell
+    }
+
+    /// One program, with both of its outputs in a file.
+    pub(crate) fn spawn(&self, command: &str, output: &str) -> Running {
+        let file = File::create(self.path(output)).unwrap();
+        Running(self.shell(&format!("exec {command}")).stderr(file.try_clone().unwrap()).stdout(file).spawn().unwrap())
+    }
+
+    /// The output of a script that must succeed.
+    #[track_caller]
+    pub(crate) fn run(&self, script: &str) -> String {
+        let output = self.shell(script).output().unwrap();
+        assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    #[track_caller]
+    pub(crate) fn refuses(&self, script: &str, code: i32, cause: &str) {
+        let output = self.shell(script).output().unwrap();
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(code) && said.contains(cause), "{script}: {}: {said}", output.status);
+    }
+}

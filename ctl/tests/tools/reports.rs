@@ -1,0 +1,68 @@
+//! `top`, `diagnose` and the explained status.
+
+use serde_json::{Value, json};
+
+use crate::member::{Member, eventually};
+
+fn reports(text: &str) -> Vec<Value> {
+    text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
+}
+
+#[test]
+fn top_counts_keys_writes_and_watchers_of_a_member_and_history_of_its_backup() {
+    let member = Member::new();
+    member.run("detcdctl put /r/pods/a 12345678901; detcdctl put /r/pods/b 1; detcdctl put /r/gone/a 1; detcdctl del /r/gone/a");
+    let _watchers = ["one", "two"].map(|name| member.spawn("detcdctl watch /r/pods/ --prefix --rev 1", name));
+    eventually(|| !member.read("one").is_empty() && !member.read("two").is_empty());
+    let _top = member.spawn("detcdctl top -n 0 --interval 100ms -w json", "top");
+    eventually(|| !reports(&member.read("top")).is_empty());
+    member.run("detcdctl put /r/pods/b 22");
+    let written = || reports(&member.read("top")).into_iter().find(|report| report["writes"] == 1);
+    eventually(|| written().is_some() && member.read("top").contains(r#"{"name":"Put","requests":1}"#));
+    let live = written().unwrap();
+    assert_eq!(live["prefixes"], json!([{"name": "/r/pods/*", "keys": 2, "size": 31, "writes": 1, "written": 11}]));
+    assert_eq!(live["largest_keys"][0], json!({"name": "/r/pods/a", "size": 20}));
+    assert_eq!(live["watched"], json!([{"name": "/r/pods/*", "watchers": 2, "events": 2, "sent": 22}]));
+
+    let stored = reports(&member.run("detcdctl snapshot save b; detcdutl top b -w json"));
+    let pods = json!({"name": "/r/pods/*", "keys": 2, "size": 31, "writes": 3, "written": 41});
+    assert_eq!(
+        stored[0]["prefixes"],
+        json!([pods, {"name": "/r/gone/*", "keys": 0, "size": 0, "writes": 2, "written": 19}])
+    );
+}
+
+#[test]
+fn a_report_has_settings_and_log_but_no_secret_and_only_for_administrators() {
+    let mut member = Member::stopped();
+    member.start("--data-dir d --max-txn-ops 77 --cors http://anna:hush@example.test:80");
+    member.run("detcdctl put a hush; detcdctl user add root:hush; detcdctl user add app:hush; detcdctl role add app");
+    member.run(
+        "detcdctl role grant-permission app read '' --prefix; detcdctl user grant-role app app; detcdctl auth enable",
+    );
+    let whole = member.run("detcdctl --user root:hush diagnose r.tgz; tar xzOf r.tgz");
+    for part in
+        ["\nmax-txn-ops=77\n", "\ncors=", "ready to serve", "etcd_server_has_leader 1", "\"dbSize\"", "\"peerURLs\""]
+    {
+        assert!(whole.contains(part), "{part}");
+    }
+    assert!(!whole.contains("hush"));
+    let part = member.run("detcdctl --user app:hush diagnose r.tgz; tar xzOf r.tgz");
+    assert!(
+        part.contains("did not tell everything: etcdserver: permission denied") && !part.contains("ready to serve")
+    );
+    assert!(
+        member
+            .run("detcdctl --user app:hush top --interval 1ms 2>&1")
+            .contains("left out: etcdserver: permission denied")
+    );
+}
+
+#[test]
+fn a_status_tells_of_a_quota_that_is_nearly_used_only_who_asks() {
+    let mut member = Member::stopped();
+    member.start("--data-dir d --quota-backend-bytes 1200000");
+    member.run("head -c 1000000 /dev/zero | detcdctl put a");
+    eventually(|| member.run("detcdctl endpoint status --explain 2>&1").contains("of its quota of 1.2 MB"));
+    assert_eq!(member.run("detcdctl endpoint status 2>&1").lines().count(), 1);
+}
