@@ -28,6 +28,8 @@ pub enum Contents {
     History,
     /// Few keys, each put a thousand times, with small values.
     Hot,
+    /// Every key once, two of them on a page.
+    Large,
 }
 
 impl Contents {
@@ -36,13 +38,14 @@ impl Contents {
         match self {
             Self::Keys | Self::Hot => 256,
             Self::History => 1024,
+            Self::Large => 1_700,
         }
     }
 
     /// How many keys so many puts make.
     pub fn keys(self, puts: u64) -> u64 {
         match self {
-            Self::Keys => puts,
+            Self::Keys | Self::Large => puts,
             Self::History => (puts / 2).max(1),
             Self::Hot => (puts / 1_000).max(1),
         }

@@ -1,7 +1,7 @@
 //! One member in full: what the table of requests does not show.
 //!
 //! A *scene* is a server, something that goes on, and some figures of it: many watchers, leases, a large store, requests while
-//! something else disturbs. [`play`], [`guarded`], [`bulk`] and [`cluster`] are how each is played, [`stage`] what they share (datasets built once per
+//! something else disturbs. [`play`], [`guarded`], [`bulk`], [`tools`] and [`cluster`] are how each is played, [`stage`] what they share (datasets built once per
 //! server, the rate that etcd can bear), [`page`] the section that is written.
 //!
 //! As in the table, nothing counts that was not answered well, and what a server does not serve has no figures.
@@ -14,6 +14,7 @@ pub mod page;
 pub mod play;
 pub mod process;
 pub mod stage;
+pub mod tools;
 
 use crate::table::rows::{Bound, Size};
 
@@ -38,6 +39,10 @@ pub enum Scenario {
     RangeByTls,
     /// Puts through the JSON gateway.
     PutInJson,
+    /// A script that puts with the command-line client.
+    ToolPuts,
+    /// A large backup is restored.
+    ToolRestore,
     /// A large store: memory, disk, restart.
     Million,
     /// Requests at a rate, while something disturbs.
@@ -160,6 +165,9 @@ const RANGE_BY_TLS: &[Metric] =
     &[metric("ranges/s", 0), metric("p50 ms", 2), metric("p99 ms", 2), metric("CPU µs/range", 1), GENERATOR];
 const PUT_IN_JSON: &[Metric] =
     &[metric("puts/s", 0), metric("p50 ms", 2), metric("p99 ms", 2), at_most_of_etcd(0.4, "CPU µs/put", 1), GENERATOR];
+const TOOL_PUTS: &[Metric] = &[at_most_of_etcd(0.5, "all puts, s", 2)];
+const TOOL_RESTORE: &[Metric] =
+    &[at_most_of_etcd(0.5, "restored, s", 2), at_most(200.0, "most memory, MB", 0), metric("its size, MB", 0)];
 const MILLION: &[Metric] = &[
     at_most_of_etcd(1.0 / 3.0, "anonymous memory MB, after the puts", 0),
     at_most_of_etcd(1.0 / 3.0, "anonymous memory MB, restarted", 0),
@@ -211,7 +219,7 @@ const CLUSTER_CATCH_UP: &[Metric] = &[
 
 impl Scenario {
     /// All of them, in the order of the page.
-    pub const ALL: [Self; 24] = [
+    pub const ALL: [Self; 26] = [
         Self::FanoutPrefix,
         Self::FanoutKeys,
         Self::WatchLatency,
@@ -221,6 +229,8 @@ impl Scenario {
         Self::PutByTls,
         Self::RangeByTls,
         Self::PutInJson,
+        Self::ToolPuts,
+        Self::ToolRestore,
         Self::Million,
         Self::Disturbed(Background::Compaction),
         Self::Disturbed(Background::HotCompaction),
@@ -250,6 +260,8 @@ impl Scenario {
             Self::PutByTls => "put by TLS",
             Self::RangeByTls => "range by TLS",
             Self::PutInJson => "put in JSON",
+            Self::ToolPuts => "tools, a loop of puts",
+            Self::ToolRestore => "tools, a backup",
             Self::Million => "store",
             Self::Disturbed(Background::Compaction) => "disturbed by compaction",
             Self::Disturbed(Background::HotCompaction) => "disturbed by hot compaction",
@@ -279,6 +291,8 @@ impl Scenario {
             Self::PutByTls => PUT_BY_TLS,
             Self::RangeByTls => RANGE_BY_TLS,
             Self::PutInJson => PUT_IN_JSON,
+            Self::ToolPuts => TOOL_PUTS,
+            Self::ToolRestore => TOOL_RESTORE,
             Self::Million => MILLION,
             Self::Disturbed(_) => DISTURBED,
             Self::Cluster(ClusterScenario::PutOne) => CLUSTER_PUT_ONE,

@@ -82,6 +82,8 @@ fn about(scene: Scenario, options: &Options) -> String {
             )
         }
         Scenario::RangeByTls => format!("{clients} clients read single keys in the same way, confirmed by the quorum."),
+        Scenario::ToolPuts => format!("{clients} times detcdctl or etcdctl, one after the other, at the same member."),
+        Scenario::ToolRestore => format!("detcdutl or etcdutl restore the same {} keys of 1.7 kB.", options.dataset),
         Scenario::Million => format!(
             "{} keys of 16 bytes with values of 256, put once by 1000 clients, then the server stopped and started again. Memory is \
              `RssAnon`, so without the pages of mapped files; after the puts (measured once, {} s after the last) and as soon as the \

@@ -67,6 +67,11 @@ impl ScenarioRunner<'_> {
             Scenario::Users => self.users(kind).await,
             Scenario::PutByTls => self.by_tls(kind, Workload::Put).await,
             Scenario::RangeByTls => self.by_tls(kind, Workload::LinearizableRange).await,
+            Scenario::ToolPuts | Scenario::ToolRestore if !self.has_tools(kind) => {
+                Ok(vec![f64::NAN; scene.metrics().len()])
+            }
+            Scenario::ToolPuts => self.tool_puts(kind).await,
+            Scenario::ToolRestore => self.tool_restore(kind).await,
             Scenario::Million => {
                 self.dataset(kind, Contents::Keys).await?;
                 self.million(kind).await

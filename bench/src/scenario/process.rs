@@ -19,8 +19,17 @@ pub fn anonymous_bytes(process: u32) -> io::Result<u64> {
     rss_anon(&status).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "no RssAnon in the process's status"))
 }
 
+/// The most memory that a process has had, mapped files included; `None` once it has ended.
+pub fn peak_bytes(process: u32) -> Option<u64> {
+    bytes_of(&fs::read_to_string(format!("/proc/{process}/status")).ok()?, "VmHWM:")
+}
+
 fn rss_anon(status: &str) -> Option<u64> {
-    let value = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
+    bytes_of(status, "RssAnon:")
+}
+
+fn bytes_of(status: &str, name: &str) -> Option<u64> {
+    let value = status.lines().find_map(|line| line.strip_prefix(name))?;
     let kib: u64 = value.trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(kib * 1024)
 }

@@ -120,7 +120,7 @@ impl<'a> ScenarioRunner<'a> {
     }
 
     /// What the last server left in the page cache must not be written during the next one's turn.
-    fn settle(&self) {
+    pub(super) fn settle(&self) {
         if self.options.size == Size::Full {
             nix::unistd::sync();
         }
@@ -205,6 +205,11 @@ impl<'a> ScenarioRunner<'a> {
     /// Operations on random keys.
     pub fn shape(&self, workload: Workload, keys: u64, value_bytes: usize) -> Shape {
         Shape { workload, key_order: KeyOrder::Random, keys, value_bytes, seed: 1 }
+    }
+
+    /// The first server that takes part.
+    pub(super) fn first(&self) -> Kind {
+        players(self.options).next().expect("somebody plays").0
     }
 
     /// The server whose capacity sets the rates: etcd, or the first without it.
