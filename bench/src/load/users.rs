@@ -1,4 +1,4 @@
-//! Users of a server: authentication is switched on and off, and clients get tokens.
+//! Users of a server: authentication is switched on, and clients get tokens.
 
 use std::net::SocketAddr;
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 use detcd_proto::authpb::Permission;
 use detcd_proto::authpb::permission::Type;
 use detcd_proto::etcdserverpb::{
-    AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
+    AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
     AuthUserGrantRoleRequest, AuthenticateRequest, AuthenticateResponse,
 };
 use prost::Message;
@@ -41,13 +41,6 @@ pub async fn guard(server: SocketAddr, access: &Access) -> Result<Access, LoadEr
     ask(&mut caller, "RoleGrantPermission", &grant).await?;
     ask(&mut caller, "AuthEnable", &AuthEnableRequest {}).await?;
     log_in(server, access, USER).await
-}
-
-/// Switches it off again.
-pub async fn unguard(server: SocketAddr, access: &Access) -> Result<(), LoadError> {
-    let root = log_in(server, access, ROOT).await?;
-    let mut caller = Caller::connect_as(server, &root).await?;
-    ask(&mut caller, "AuthDisable", &AuthDisableRequest {}).await.map(drop)
 }
 
 async fn log_in(server: SocketAddr, access: &Access, name: &str) -> Result<Access, LoadError> {

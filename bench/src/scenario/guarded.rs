@@ -12,6 +12,9 @@ use crate::table::server::{Kind, Server};
 /// Whatever costs something: a write and a read.
 const WORKLOADS: [Workload; 2] = [Workload::Put, Workload::LinearizableRange];
 
+/// Of each of two servers that are compared.
+const TURN: Duration = Duration::from_millis(200);
+
 /// The server's time for so many requests.
 #[derive(Clone, Copy, Debug, Default)]
 struct Spent {
@@ -20,43 +23,36 @@ struct Spent {
 }
 
 impl ScenarioRunner<'_> {
-    /// Puts and reads of nobody, then those of a user, and again of nobody, so that a server that grows slower or faster does so for both.
+    /// A server without users and one with them, in short turns: the machine's speed changes by more within a second than the two differ.
     pub(super) async fn users(&self, kind: Kind) -> Result<Vec<f64>, ScenarioError> {
-        let server = self.server(kind).await?;
-        let (address, nobody) = (server.address(), Access::default());
-        self.put_all_keys(&server, &nobody).await?;
-        let (mut without, mut with) = (<[Spent; 2]>::default(), <[Spent; 2]>::default());
-        let part = self.options.measured / 4;
-        self.spend(&server, &nobody, part, &mut without).await?;
-        let user = users::guard(address, &nobody).await?;
-        self.spend(&server, &user, 2 * part, &mut with).await?;
-        users::unguard(address, &nobody).await?;
-        self.spend(&server, &nobody, part, &mut without).await?;
+        let (open, guarded, nobody) = (self.server(kind).await?, self.server(kind).await?, Access::default());
+        let user = users::guard(guarded.address(), &nobody).await?;
+        let mut sides = [(open, nobody), (guarded, user)].map(|side| (side, <[Spent; 2]>::default()));
+        for ((server, access), _) in &sides {
+            self.put_all_keys(server, access).await?;
+        }
+        let turn = Span::Window { warm_up: TURN / 4, measured: TURN };
+        for (at, workload) in WORKLOADS.into_iter().enumerate() {
+            for _ in 0..self.options.measured.as_millis().div_ceil(TURN.as_millis()) {
+                for ((server, access), spent) in &mut sides {
+                    let (report, cpu, _) = self.ask(server, access, workload, turn).await?;
+                    spent[at].cpu += cpu;
+                    spent[at].requests += report.requests();
+                }
+            }
+        }
+        let [without, with] = sides.map(|(_, spent)| spent);
         let each = |spent: Spent| micros(spent.cpu, spent.requests);
         let compared = |at: usize| [each(without[at]), each(with[at]), each(with[at]) / each(without[at])];
         Ok([compared(0), compared(1)].concat())
-    }
-
-    async fn spend(
-        &self,
-        server: &Server,
-        access: &Access,
-        time: Duration,
-        spent: &mut [Spent; 2],
-    ) -> Result<(), ScenarioError> {
-        for (workload, spent) in WORKLOADS.into_iter().zip(spent) {
-            let (report, cpu, _) = self.ask(server, access, workload, time).await?;
-            spent.cpu += cpu;
-            spent.requests += report.requests();
-        }
-        Ok(())
     }
 
     /// One kind of request by TLS.
     pub(super) async fn by_tls(&self, kind: Kind, workload: Workload) -> Result<Vec<f64>, ScenarioError> {
         let (server, access) = self.server_by_tls(kind).await?;
         self.put_all_keys(&server, &access).await?;
-        let (report, cpu, generator) = self.ask(&server, &access, workload, self.options.measured).await?;
+        let span = Span::Window { warm_up: self.options.warm_up, measured: self.options.measured };
+        let (report, cpu, generator) = self.ask(&server, &access, workload, span).await?;
         let (p50, p99) = (millis(&report.latency, 0.5), millis(&report.latency, 0.99));
         Ok(vec![report.per_second(), p50, p99, micros(cpu, report.requests()), generator])
     }
@@ -67,10 +63,10 @@ impl ScenarioRunner<'_> {
         server: &Server,
         access: &Access,
         workload: Workload,
-        time: Duration,
+        span: Span,
     ) -> Result<(Report, Duration, f64), ScenarioError> {
         let plan = self.plan(server, self.scale.clients, self.shape(workload, self.options.keys, VALUE_BYTES));
-        let plan = Plan { span: Span::Window { warm_up: self.options.warm_up, measured: time }, ..plan };
+        let plan = Plan { span, ..plan };
         let mut meter = Meter::start([server.cpu_clock()?])?;
         let mut cost = None;
         let report = run_as(&plan, access, |edge| match edge {

@@ -70,8 +70,7 @@ fn about(scene: Scenario, options: &Options) -> String {
             scale.lease_seconds,
         ),
         Scenario::Users => format!(
-            "{clients} clients put, then read, as fast as they are answered: first as nobody, then authentication is switched on and they \
-             are a user with the right to these keys, then as nobody again."
+            "{clients} clients put, then read, as fast as they are answered: by turns at a server without users, and at one where they have the right to these keys."
         ),
         Scenario::PutInJson => {
             format!("{clients} clients put in JSON over HTTP/1.1, on a connection each, as fast as they are answered.")
