@@ -93,7 +93,7 @@ kills:
 crash-images:
 	CRASH_IMAGES=$(CUTS) cargo test -p detcd-io --test crash_images -- --nocapture
 
-# Known bugs, each of which runs of a KIND (engine, cluster or users) must find: docs/scoreboard.md.
+# Known bugs, each of which runs of a KIND (engine, cluster, users or services) must find: docs/scoreboard.md.
 mutants:
 	$(SIM_MUTANTS) --kind $(KIND) --commit "$(COMMIT)" --scoreboard docs/scoreboard.md
 

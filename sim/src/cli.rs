@@ -173,9 +173,9 @@ impl Arguments {
     /// A hunt writes the table of its kind, of bugs that this kind hunts, and takes runs as their seeds draw them.
     fn is_a_hunt(&self) -> Result<(), String> {
         let Subject { kind, overrides, mutant, .. } = &self.subject;
-        if !matches!(kind, Kind::Engine | Kind::Cluster | Kind::Users) {
+        if !matches!(kind, Kind::Engine | Kind::Cluster | Kind::Users | Kind::Services) {
             return Err(format!(
-                "--scoreboard: there is no table of {} runs, only of engine, cluster and users",
+                "--scoreboard: there is no table of {} runs, only of engine, cluster, users and services",
                 kind.word()
             ));
         }
@@ -241,10 +241,8 @@ mod tests {
 
     #[test]
     fn only_kinds_with_a_table_hunt() {
-        for kind in ["server", "services"] {
-            let why = refusal(&format!("--kind {kind} --scoreboard f"));
-            assert!(why.contains("engine, cluster and users"), "{why}");
-        }
+        let why = refusal("--kind server --scoreboard f");
+        assert!(why.contains("engine, cluster, users and services"), "{why}");
     }
 
     #[cfg(not(mutants))]
