@@ -92,6 +92,7 @@ type play struct {
 	done      []string
 	sticky    *ensemble.Member // who is asked next, too
 	stickyFor int
+	witnesses map[int64]map[*ensemble.Member]bool // of each compaction: who has run ever since
 }
 
 func begin(config Config, story story) (*play, error) {
@@ -100,6 +101,7 @@ func begin(config Config, story story) (*play, error) {
 		config:    config,
 		single:    process.New("etcd alone", config.Binaries.Etcd, filepath.Join(dir, "alone")),
 		sessions:  map[*ensemble.Member]*compare.Session{},
+		witnesses: map[int64]map[*ensemble.Member]bool{},
 		generator: generate.New(config.Seed),
 		rng:       rand.New(rand.NewPCG(config.Seed, 0x6d69786564)),
 		access:    compare.Access{HasUsers: story.setting != "", Tokens: compare.NewTokens()},
@@ -151,6 +153,28 @@ func (p *play) forget(member *ensemble.Member) {
 		session.Close()
 		delete(p.sessions, member)
 	}
+	for _, witnesses := range p.witnesses {
+		delete(witnesses, member)
+	}
+}
+
+// compacted notes who runs at a compaction.
+func (p *play) compacted(revision int64) {
+	p.witnesses[revision] = map[*ensemble.Member]bool{}
+	for _, member := range p.Members {
+		p.witnesses[revision][member] = member.Running()
+	}
+}
+
+// asksForLostHash says whether an operation asks a member for the hash of a compaction from before its start.
+// Both kinds keep that hash in memory only, and without it answer from what the compaction left. The single etcd never starts again.
+func (p *play) asksForLostHash(op script.Op, member *ensemble.Member) bool {
+	request, is := op.Request.(*pb.HashKVRequest)
+	if !is {
+		return false
+	}
+	witnesses, isCompaction := p.witnesses[request.Revision]
+	return isCompaction && !witnesses[member]
 }
 
 // isShared says whether an operation means the same to a member of a cluster as to one that is alone.
@@ -195,6 +219,9 @@ func (p *play) anyone() *ensemble.Member {
 }
 
 func (p *play) do(ctx context.Context, op script.Op, by *ensemble.Member) error {
+	if p.asksForLostHash(op, by) {
+		return nil
+	}
 	session, err := p.session(by)
 	if err != nil {
 		return err
@@ -226,6 +253,9 @@ func (p *play) do(ctx context.Context, op script.Op, by *ensemble.Member) error 
 	}
 	if op.Kind == script.Compact {
 		p.sticky, p.stickyFor = by, 2
+	}
+	if compaction, is := op.Request.(*pb.CompactionRequest); is && !verdict.Failed {
+		p.compacted(compaction.Revision)
 	}
 	p.revision = max(p.revision, verdict.Revision)
 	p.passed++
