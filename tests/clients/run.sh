@@ -8,7 +8,7 @@ directory=$(realpath "$3")
 shift 3
 cd "$(dirname "$0")"
 clients=("$@")
-[ ${#clients[@]} -gt 0 ] || clients=(python gateway node java rust)
+[ ${#clients[@]} -gt 0 ] || clients=(python gateway node browser java rust)
 
 port=${PORT:-23790}
 rm -rf "$directory/data"
@@ -16,7 +16,7 @@ export CA="$directory/ca.pem" HOST=localhost PORT=$port
 
 # One key each, signed by an authority of this run: for the server, for a client without a name, and for carol.
 certificates() {
-    openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -subj /O=detcd \
+    openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -subj /O=detcd/CN=authority \
         -keyout "$directory/ca.key" -out "$CA" 2>/dev/null
     for name in server nameless carol; do
         local subject=/O=detcd
@@ -74,6 +74,8 @@ node_ready() {
     npm install --prefix "$directory/node" --silent --no-audit --no-fund
 }
 node_run() { timeout 60 node "$directory/node/client.js"; }
+browser_ready() { type node certutil pk12util "${CHROMIUM:-chromium}"; }
+browser_run() { timeout 60 node browser/client.js "${CHROMIUM:-chromium}" "$directory/browser"; }
 java_ready() { mvn --quiet --file java/pom.xml -DbuildDirectory="$directory/java" package dependency:copy-dependencies; }
 rust_ready() {
     mkdir -p "$directory/rust"
