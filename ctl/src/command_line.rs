@@ -10,7 +10,7 @@ use clap::builder::BoolishValueParser;
 use clap::error::{ContextKind, ErrorKind};
 use clap::{ArgAction, Command, Subcommand};
 use clap_complete::Shell;
-use detcd_server::flags::value::parse_duration;
+use detcd_server::flags::value::{parse_duration, parse_whole};
 
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::{print, print_line};
@@ -84,6 +84,11 @@ pub(crate) fn refusal(error: &clap::Error, bad_flag: Exit) -> Failure {
         _ => Exit::BAD_ARGUMENTS,
     };
     exit.because(text.trim_start_matches("error: ").trim_end())
+}
+
+/// A flag's number as Go writes it: also `1_000`, `0x10`, and `010` for eight.
+pub(crate) fn number<T: TryFrom<i128>>(text: &str) -> Result<T, &'static str> {
+    T::try_from(parse_whole(text).map_err(|_| "it is not a whole number of 64 bits")?).map_err(|_| "it is out of range")
 }
 
 /// A time as Go writes it.

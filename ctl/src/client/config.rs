@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 
 use super::tls::Tls;
-use crate::command_line::duration;
+use crate::command_line::{duration, number};
 
 pub(crate) struct Config {
     pub(crate) tls: Tls,
@@ -36,10 +36,10 @@ pub(crate) struct Limits {
     #[arg(long, default_value = "6s", value_parser = duration, value_name = "TIME")]
     pub(super) keepalive_timeout: Duration,
     /// The largest request that is sent; 0 for 2 MiB.
-    #[arg(long, default_value_t = 0, value_name = "BYTES")]
+    #[arg(long, default_value_t = 0, value_name = "BYTES", value_parser = number::<usize>)]
     max_request_bytes: usize,
     /// The largest response that is taken; 0 for 2 GiB.
-    #[arg(long, default_value_t = 0, value_name = "BYTES")]
+    #[arg(long, default_value_t = 0, value_name = "BYTES", value_parser = number::<usize>)]
     max_recv_bytes: usize,
 }
 

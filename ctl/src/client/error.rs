@@ -65,6 +65,14 @@ impl CallError {
         matches!(self, Self::Status(status) if status.code() == Code::Unimplemented)
     }
 
+    /// With its gRPC code, as etcd's client tells it where it does not look for its own errors.
+    pub(crate) fn with_code(self) -> Failure {
+        match &self {
+            Self::Status(status) => Failure { message: coded(status), ..self.into() },
+            _ => self.into(),
+        }
+    }
+
     fn hint(&self) -> Option<String> {
         let hint = match self {
             Self::Status(status) => HINTS.iter().find(|(part, _)| status.message().contains(part))?.1,
@@ -99,11 +107,15 @@ pub(super) fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     std::iter::successors(Some(error), |error| error.source()).last().unwrap_or(error).to_string()
 }
 
+fn coded(status: &Status) -> String {
+    format!("rpc error: code = {:?} desc = {}", status.code(), status.message())
+}
+
 impl fmt::Display for CallError {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Status(status) if status.message().starts_with("etcdserver: ") => out.write_str(status.message()),
-            Self::Status(status) => write!(out, "rpc error: code = {:?} desc = {}", status.code(), status.message()),
+            Self::Status(status) => out.write_str(&coded(status)),
             Self::Lost(cause) => write!(out, "rpc error: code = Unavailable desc = {cause}"),
             Self::Deadline(_) => out.write_str("context deadline exceeded"),
         }

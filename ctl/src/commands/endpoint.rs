@@ -12,6 +12,7 @@ use super::findings::{Observed, findings};
 use crate::client::Client;
 use crate::client::endpoint::Endpoint;
 use crate::client::rpc::Rpc;
+use crate::command_line::number;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::fields::Fields;
 use crate::output::json::{self, Described, Object};
@@ -59,7 +60,7 @@ enum Question {
     /// Prints the hash of each one's keys: equal revisions must have equal hashes.
     Hashkv {
         /// Up to this revision; 0 for the newest.
-        #[arg(long, default_value_t = 0)]
+        #[arg(long, default_value_t = 0, value_parser = number::<i64>)]
         rev: i64,
     },
 }

@@ -7,7 +7,7 @@ use pb::range_request::{SortOrder, SortTarget};
 use super::key_range::KeyRange;
 use super::{Context, input};
 use crate::client::Client;
-use crate::command_line::Word;
+use crate::command_line::{Word, number};
 use crate::failure::{Exit, Outcome};
 use crate::output::fields::Fields;
 use crate::output::{Format, Printer};
@@ -29,10 +29,10 @@ pub(super) struct Get {
     #[arg(long)]
     sort_by: Option<String>,
     /// At most so many keys; 0 for all.
-    #[arg(long, default_value_t = 0)]
+    #[arg(long, default_value_t = 0, value_parser = number::<i64>)]
     limit: i64,
     /// The keys as they were at this revision; 0 for now.
-    #[arg(long, default_value_t = 0)]
+    #[arg(long, default_value_t = 0, value_parser = number::<i64>)]
     rev: i64,
     /// Leaves the values out.
     #[arg(long)]
@@ -53,16 +53,16 @@ pub(super) struct Get {
 #[derive(Args)]
 struct Revisions {
     /// Only keys that were created at this revision or later.
-    #[arg(long, value_name = "REV")]
+    #[arg(long, value_name = "REV", value_parser = number::<i64>)]
     min_create_rev: Option<i64>,
     /// Only keys that were created at this revision or earlier.
-    #[arg(long, value_name = "REV")]
+    #[arg(long, value_name = "REV", value_parser = number::<i64>)]
     max_create_rev: Option<i64>,
     /// Only keys whose last change is at this revision or later.
-    #[arg(long, value_name = "REV")]
+    #[arg(long, value_name = "REV", value_parser = number::<i64>)]
     min_mod_rev: Option<i64>,
     /// Only keys whose last change is at this revision or earlier.
-    #[arg(long, value_name = "REV")]
+    #[arg(long, value_name = "REV", value_parser = number::<i64>)]
     max_mod_rev: Option<i64>,
 }
 

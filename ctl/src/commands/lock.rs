@@ -11,7 +11,7 @@ use super::process::{self, Interrupt};
 use super::{Context, get};
 use crate::client::keys::revision;
 use crate::client::session::Session;
-use crate::command_line::Word;
+use crate::command_line::{Word, number};
 use crate::failure::{Exit, Outcome};
 use crate::output::{Printer, note};
 
@@ -26,7 +26,7 @@ pub(super) struct Lock {
     /// Is run with ETCD_LOCK_KEY and ETCD_LOCK_REV; its exit code is passed on. Write -- before one with flags.
     program: Vec<OsString>,
     /// Seconds after which others get the lock if this process is lost.
-    #[arg(long, default_value_t = 10)]
+    #[arg(long, default_value_t = 10, value_parser = number::<i64>)]
     ttl: i64,
 }
 

@@ -18,7 +18,7 @@ use crate::client::config::Config;
 use crate::client::endpoint::Endpoint;
 use crate::client::tls::{Tls, TlsOptions};
 use crate::client::watcher::Watcher;
-use crate::command_line::Word;
+use crate::command_line::{Word, number};
 use crate::failure::{Exit, Outcome};
 use crate::output::print_line;
 use crate::output::progress::Progress;
@@ -36,10 +36,10 @@ pub(super) struct MakeMirror {
     #[arg(long)]
     no_dest_prefix: bool,
     /// Copies only the changes from this revision on.
-    #[arg(long, default_value_t = 0)]
+    #[arg(long, default_value_t = 0, value_parser = number::<i64>)]
     rev: i64,
     /// The most changes in one transaction; 0 for all of a revision.
-    #[arg(long, default_value_t = 128)]
+    #[arg(long, default_value_t = 128, value_parser = number::<usize>)]
     max_txn_ops: usize,
     #[command(flatten)]
     to: Destination,

@@ -13,6 +13,7 @@ use sha2::{Digest as _, Sha256};
 use super::Context;
 use super::process::Interrupt;
 use crate::client::Client;
+use crate::client::error::CallError;
 use crate::failure::{Exit, Outcome};
 use crate::new_file::NewFile;
 use crate::output::print_line;
@@ -57,10 +58,11 @@ async fn save(context: &Context, path: &Path) -> Outcome<String> {
 async fn download(client: &Client, path: &Path) -> Outcome<String> {
     let failed = |error| Exit::IO.because(format!("cannot write {}: {error}", path.display()));
     let new = NewFile::create(path).map_err(failed)?;
-    let (mut pieces, mut last) = (client.stream(pb::SnapshotRequest {}).await?, pb::SnapshotResponse::default());
+    let mut pieces = client.stream(pb::SnapshotRequest {}).await.map_err(CallError::with_code)?;
+    let mut last = pb::SnapshotResponse::default();
     let (mut progress, mut hasher, mut written) = (Progress::new("saving"), Sha256::new(), 0);
     progress.show(|| "the member makes a copy".to_owned());
-    while let Some(piece) = pieces.next().await? {
+    while let Some(piece) = pieces.next().await.map_err(CallError::with_code)? {
         new.file().write_all(&piece.blob).map_err(failed)?;
         written += piece.blob.len() as u64;
         progress.bytes(written, written.saturating_add(piece.remaining_bytes));

@@ -12,7 +12,7 @@ use tokio::task::spawn_blocking;
 use super::{Context, input, process};
 use crate::client::keys::{prefix_range, revision};
 use crate::client::watcher::{Watcher, why_canceled};
-use crate::command_line::Word;
+use crate::command_line::{Word, number};
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::json::{self, Object};
 use crate::output::text::{harmless, quoted};
@@ -32,7 +32,7 @@ pub(super) struct Watch {
     #[arg(long)]
     prefix: bool,
     /// Begins at this revision; 0 for the next one.
-    #[arg(long, default_value_t = 0)]
+    #[arg(long, default_value_t = 0, value_parser = number::<i64>)]
     rev: i64,
     /// Also prints what keys held before.
     #[arg(long)]

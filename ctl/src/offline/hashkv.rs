@@ -11,6 +11,7 @@ use detcd_server::status;
 
 use super::source::{Format, Source};
 use super::{lmdb_copy, load};
+use crate::command_line::number;
 use crate::failure::{Exit, Outcome};
 use crate::output::Printer;
 use crate::output::json::Object;
@@ -21,7 +22,7 @@ pub(super) struct HashKv {
     /// A backup, or a data directory. What is in etcd's format is copied to TMPDIR meanwhile.
     file: PathBuf,
     /// Up to this revision; 0 for the newest.
-    #[arg(long, default_value_t = 0)]
+    #[arg(long, default_value_t = 0, value_parser = number::<i64>)]
     rev: i64,
 }
 

@@ -154,7 +154,10 @@ fn parse_signed(text: &str) -> Result<i64, &'static str> {
 }
 
 /// A whole number with or without a sign.
-pub(super) fn parse_whole(text: &str) -> Result<i128, &'static str> {
+///
+/// # Errors
+/// Go's text.
+pub fn parse_whole(text: &str) -> Result<i128, &'static str> {
     let number = i128::from(parse_unsigned(text.strip_prefix(['-', '+']).unwrap_or(text))?);
     Ok(if text.starts_with('-') { -number } else { number })
 }

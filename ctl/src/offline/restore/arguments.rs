@@ -12,6 +12,7 @@ use detcd_io::boot::refusal::StartRefusal;
 use detcd_io::boot::url;
 
 use super::Restore;
+use crate::command_line::number;
 use crate::failure::{Exit, Outcome};
 use crate::offline::times::{self, Times};
 use crate::offline::{ToolError, refused};
@@ -46,13 +47,13 @@ pub(crate) struct RestoreArguments {
     #[arg(long)]
     skip_hash_check: bool,
     /// Lets the revision jump ahead by so much, so that clients never see it go back. Needs --mark-compacted.
-    #[arg(long, default_value_t = 0, value_parser = value_parser!(i64).range(0..=BUMP_MAX))]
+    #[arg(long, default_value_t = 0, value_parser = bump)]
     bump_revision: i64,
     /// Compacts everything before the new revision, so that watchers list anew. Needs --bump-revision.
     #[arg(long)]
     mark_compacted: bool,
     /// For scripts of etcdutl. It has no effect: nothing is mapped into memory.
-    #[arg(long)]
+    #[arg(long, value_parser = number::<u64>)]
     initial_memory_map_size: Option<u64>,
     #[command(flatten)]
     moment: Moment,
@@ -72,6 +73,12 @@ struct Moment {
     /// The directory of that log, if it lies apart.
     #[arg(long, value_name = "DIR")]
     from_wal_dir: Option<PathBuf>,
+}
+
+fn bump(text: &str) -> Result<i64, String> {
+    Some(number(text)?)
+        .filter(|bump| (0..=BUMP_MAX).contains(bump))
+        .ok_or_else(|| format!("it is not in 0..={BUMP_MAX}"))
 }
 
 impl Moment {
