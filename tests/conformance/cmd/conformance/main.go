@@ -15,6 +15,7 @@
 //	conformance peers [flags]            the peers' port, and clusters of both
 //	conformance mixed [flags]            operations through clusters of both
 //	conformance users [flags]            operations by users with different rights
+//	conformance tools [flags]            detcdctl and detcdutl beside etcdctl and etcdutl
 //	conformance make-corpus -out DIR     logs for detcd's own tests, judged by etcd's code
 //	conformance make-directories -out DIR  data directories for detcd's own tests
 //	conformance make-peer-corpus -out DIR  messages and streams of members for detcd's own tests
@@ -85,6 +86,8 @@ func start(args []string) int {
 		failed, err = mixedOnly(args[1:])
 	case len(args) > 0 && args[0] == "users":
 		failed, err = usersOnly(args[1:])
+	case len(args) > 0 && args[0] == "tools":
+		failed, err = toolsOnly(args[1:])
 	case len(args) > 0 && args[0] == "make-peer-corpus":
 		err = makePeerCorpus(args[1:])
 	case len(args) > 0 && args[0] == "make-directories":
@@ -119,7 +122,7 @@ type options struct {
 	mixed, clusters      bool
 	starts, quota, users bool
 	locks, packages      bool
-	gateway, api         bool
+	gateway, api, tools  bool
 	jobs                 int
 	replay, dir          string
 }
@@ -150,6 +153,7 @@ func parse(args []string) (options, error) {
 	flags.BoolVar(&o.packages, "packages", true, "compare what the client's helper packages tell")
 	flags.BoolVar(&o.gateway, "gateway", true, "compare answers in JSON")
 	flags.BoolVar(&o.api, "api", true, "call every method and route, and bring about every error")
+	flags.BoolVar(&o.tools, "tools", true, "compare detcdctl and detcdutl with etcdctl and etcdutl")
 	flags.BoolVar(&o.users, "users", true, "give half as many operations in the names of users with different rights, too")
 	flags.IntVar(&o.jobs, "jobs", 4, "comparisons at a time")
 	flags.StringVar(&o.replay, "replay", "", "repeat this script instead of drawing operations")

@@ -39,6 +39,13 @@ func units(ctx context.Context, o options, config run.Config) (all []unit, err e
 			add(name, func(ctx context.Context) run.Score { return told(ctx, name, compare, config.Binaries, config.Root) })
 		}
 	}
+	if o.tools {
+		compare, err := sameTools(ctx, o, "")
+		if err != nil {
+			return nil, err
+		}
+		onBoth("tools", true, compare)
+	}
 	onBoth("starts", o.starts, starts.Run)
 	onBoth("api", o.api, api.Run)
 	onBoth("addresses", o.starts, addresses.Run)
