@@ -20,6 +20,12 @@ PROGRAMS ?= detcd-server detcd-ctl
 OVERRIDES ?= $(LESS)
 # Where cargo puts releases.
 RELEASE = $(abspath $(or $(CARGO_TARGET_DIR),target))/release
+# Of `run` and `cluster`: `quick` builds soonest, and `release` is for real work and for measuring.
+PROFILE ?= quick
+BUILT = $(dir $(RELEASE))$(PROFILE)
+# Where `install` and `package` put their files.
+PREFIX ?= /usr/local
+PACKAGES ?= target/packages
 # What `make bench` writes.
 BENCH_REPORT = $(or $(OUT),target/bench.md)
 
@@ -38,7 +44,7 @@ KV_BUGS = ReadBeforeReplay ReportBeforeSync RowsBeforeIndex OwnMatchAtAppend Ser
 KV_BUGS_BETWEEN = ReadWithoutQuorum
 KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2 --overrides trouble=50 --history target/sim/mutants/$(2) --only-broken | grep -E '^[0-9]+ passed' || true
 
-.PHONY: build run cluster check test sim report-check sim-test sim-coverage crash-images mutants model model-larger kills explore fuzz fuzz-coverage corpus conformance same-answers conformance-test clients second-opinion second-opinion-mutants bench bench-smoke start-times fix
+.PHONY: build programs run cluster install package install-test check test sim report-check sim-test sim-coverage crash-images mutants model model-larger kills explore fuzz fuzz-coverage corpus conformance same-answers conformance-test clients second-opinion second-opinion-mutants bench bench-smoke start-times fix
 
 build:
 	cargo build --release $(addprefix -p ,$(sort $(PROGRAMS)))
@@ -46,13 +52,29 @@ build:
 # In one call: built apart, they would have their libraries built apart, too.
 bench bench-smoke start-times: PROGRAMS += detcd-bench
 
+programs:
+	cargo build --profile $(PROFILE) -p detcd-ctl -p detcd-server
+	@echo 'For detcdctl and detcdutl: export PATH="$(BUILT):$$PATH"'
+
 # A member on its embedded store; ARGS are detcd's own flags.
-run: build
-	$(RELEASE)/detcd $(ARGS)
+run: programs
+	$(BUILT)/detcd $(ARGS)
 
 # Three members on this machine, in DIRECTORY, the first one on PORT; Ctrl-C ends them.
-cluster: build
-	./tests/cluster.sh $(RELEASE)/detcd $(DIRECTORY) $(PORT)
+cluster: programs
+	./tests/cluster.sh $(BUILT)/detcd $(DIRECTORY) $(PORT)
+
+# The programs without debug lines, manual pages, completions, a unit for systemd and a sample configuration. Packagers give DESTDIR.
+install: build
+	./deploy/install.sh $(RELEASE) "$(PREFIX:~/%=$(HOME)/%)" "$(DESTDIR)$(PREFIX:~/%=$(HOME)/%)"
+
+# The same as a tarball, and the debug lines as another.
+package: build
+	./deploy/package.sh $(RELEASE) "$(PACKAGES)"
+
+# Both of these and `cargo install --git` must give a member and tools that work.
+install-test:
+	./tests/install.sh
 
 # All that needs only Rust and a C compiler.
 test:

@@ -1,0 +1,27 @@
+#!/bin/sh
+# Installs built programs with their manual pages, completions, unit and sample configuration:
+#   install.sh BUILT PREFIX [TARGET]
+# The files go to TARGET, if they are to be under PREFIX only later.
+set -eu
+built=$1 prefix=$2 target=${3:-$2}
+here=$(dirname "$0") share=$target/share
+umask 022
+
+mkdir -p "$target/bin" "$target/lib/systemd/system" "$share/detcd" "$share/man/man1" \
+    "$share/bash-completion/completions" "$share/zsh/site-functions" "$share/fish/vendor_completions.d"
+install -s "$built/detcd" "$built/detcdctl" "$built/detcdutl" "$target/bin"
+install -m 644 "$here/detcd.yaml" "$here/../LICENSE" "$share/detcd"
+sed "s|@PREFIX@/bin/detcd|\"$(printf %s "$prefix" | sed 's/[&|]/\\&/g')/bin/detcd\"|" "$here/detcd.service" >"$target/lib/systemd/system/detcd.service"
+
+for tool in detcdctl detcdutl; do
+    "$built/$tool" manual "$share/man/man1"
+    "$built/$tool" completion bash >"$share/bash-completion/completions/$tool"
+    "$built/$tool" completion zsh >"$share/zsh/site-functions/_$tool"
+    "$built/$tool" completion fish >"$share/fish/vendor_completions.d/$tool.fish"
+done
+
+{
+    printf '%s\n' '.TH DETCD 1' '.SH NAME' 'detcd \- a replicated key-value store for the clients of etcd' '.SH SYNOPSIS' 'detcd [flags]' '.SH OPTIONS' '.nf'
+    "$built/detcd" --help 2>/dev/null | sed 's/\\/\\e/g; s/-/\\-/g; s/^/\\\&/'
+    printf '%s\n' '.fi' '.SH SEE ALSO' 'detcdctl(1), detcdutl(1)'
+} >"$share/man/man1/detcd.1"

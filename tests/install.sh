@@ -1,0 +1,42 @@
+#!/usr/bin/env bash
+# Installs detcd in each of the three ways, outside of the checkout, and uses each: a member, a key, a backup and its restore.
+# cargo installs what is committed. It gets the light profile, since it builds everything once more.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+root=$(mktemp -d)
+trap 'kill $(jobs -p) 2>/dev/null || true; wait; rm -rf "$root"' EXIT
+
+make --no-print-directory install package PREFIX="$root/make" PACKAGES="$root"
+mkdir "$root/tarball"
+tar -C "$root/tarball" --strip-components=1 -xzf "$root"/detcd-*-"$(uname -m)".tar.gz
+CARGO_NET_GIT_FETCH_WITH_CLI=true cargo install --quiet --locked --git "file://$PWD" --root "$root/cargo" --profile quick --target-dir target detcd-server detcd-ctl
+
+for way in make tarball; do
+    share=$root/$way/share
+    grep -q 'listen\\-client\\-urls' "$share/man/man1/detcd.1"
+    grep -q 'to\\-revision' "$share/man/man1/detcdutl-snapshot-restore.1"
+    bash -c '. "$0"; COMP_WORDS=(detcdctl diag) COMP_CWORD=1; _detcdctl detcdctl diag detcdctl; [ "$COMPREPLY" = diagnose ]' "$share/bash-completion/completions/detcdctl"
+done
+grep -qF "ExecStart=\"$root/make/bin/detcd\"" "$root/make/lib/systemd/system/detcd.service"
+
+serve() {
+    # The sample as it is, but for its directory, and sockets that nobody else can have.
+    sed "s|/var/lib/detcd/data|$1|; /^listen/s|http://|unix://|" "$root/make/share/detcd/detcd.yaml" >detcd.yaml
+    bin/detcd --config-file detcd.yaml 2>log &
+    bin/detcdctl endpoint health >/dev/null || { cat log; false; }
+}
+
+export ETCDCTL_ENDPOINTS=unix://127.0.0.1:2379 ETCDCTL_COMMAND_TIMEOUT=30s
+for way in make tarball cargo; do
+    cd "$root/$way"
+    serve first
+    bin/detcdctl put installed "by $way" >/dev/null
+    bin/detcdctl snapshot save backup >/dev/null
+    kill $!
+    wait
+    bin/detcdutl snapshot restore backup --data-dir second
+    serve second
+    bin/detcdctl get installed --print-value-only | grep -x "by $way"
+    kill $!
+    wait
+done
