@@ -54,10 +54,11 @@ tell() {
 
 Three members serve. In another terminal:
 
+    export PATH="$(dirname "$detcd"):\$PATH"
     export ETCDCTL_ENDPOINTS=$endpoints
-    etcdctl put greeting hello
-    etcdctl get greeting
-    etcdctl endpoint status -w table
+    detcdctl put greeting hello
+    detcdctl get greeting
+    detcdctl endpoint status -w table
 
 Ctrl-C ends them. Started again on $directory, they go on where they were.
 END
