@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 
 use detcd_proto::etcdserverpb as pb;
 use pb::kv_client::KvClient;
+use pb::lease_client::LeaseClient;
 use tokio::runtime::Builder;
+use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
@@ -16,6 +18,9 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// Together more than the driver's queue and the entries that may wait for apply.
 const CONNECTIONS: usize = 16;
 const REQUESTS_EACH: usize = 1_000;
+
+/// Two floods at once leave a small machine no time to answer either.
+static ONE_FLOOD: Mutex<()> = Mutex::const_new(());
 
 fn put(key: String) -> pb::PutRequest {
     pb::PutRequest { key: key.into(), ..Default::default() }
@@ -40,6 +45,7 @@ async fn flood(mut client: KvClient<Channel>, refused: Arc<AtomicU64>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flood_is_refused_and_whoever_asks_for_little_is_served() {
+    let _alone = ONE_FLOOD.lock().await;
     // With it requests may wait for 25 s, which a busy machine needs.
     let cluster = Cluster::of_with(1, &["--election-timeout=10000", "--log-level=error"]).await;
     let (node, refused) = (&cluster.nodes[0], Arc::new(AtomicU64::new(0)));
@@ -72,4 +78,51 @@ async fn a_flood_is_refused_and_whoever_asks_for_little_is_served() {
         assert!(began.elapsed() < PATIENCE, "requests whose clients are gone still count as pending");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+}
+
+/// Revokes leases on a connection that floods the member, until it refuses one of them or many writes that were sent beside them.
+async fn refuses_revocations_in_a_flood(gate: &str) -> bool {
+    const PAIRS: usize = 256;
+    const REFUSED_WRITES: usize = 32;
+    let is_too_many = |why: &tonic::Status| why.message() == "etcdserver: too many requests";
+    let cluster = Cluster::of_with(1, &["--election-timeout=10000", "--log-level=error", gate]).await;
+    let node = &cluster.nodes[0];
+    for number in 0..200 {
+        node.put(&format!("key{number}"), "").await;
+    }
+    let endpoint = Channel::from_shared(format!("http://127.0.0.1:{}", node.home.client_port)).unwrap();
+    let (mut flooders, mut pairs) = (JoinSet::new(), JoinSet::new());
+    let channel = endpoint.connect().await.unwrap();
+    for _ in 0..CONNECTIONS * REQUESTS_EACH {
+        flooders.spawn(flood(KvClient::new(channel.clone()), Arc::default()));
+    }
+    let (began, mut refused_writes) = (Instant::now(), 0);
+    while refused_writes < REFUSED_WRITES {
+        assert!(began.elapsed() < PATIENCE, "the member was never overloaded, and nothing is proved");
+        while pairs.len() < PAIRS {
+            let (mut kv, mut leases) = (KvClient::new(channel.clone()), LeaseClient::new(channel.clone()));
+            let revoke = pb::LeaseRevokeRequest { id: 7 };
+            pairs.spawn(async move { tokio::join!(kv.put(put("beside".to_owned())), leases.lease_revoke(revoke)) });
+        }
+        let (written, revoked) = pairs.join_next().await.unwrap().unwrap();
+        let why = revoked.unwrap_err();
+        if is_too_many(&why) {
+            return true;
+        }
+        // On a busy machine a request that was let in may be late.
+        if why.message() == "etcdserver: request timed out" {
+            continue;
+        }
+        // Only apply knows that there is no such lease: the request went through the log.
+        assert_eq!(why.message(), "etcdserver: requested lease not found");
+        refused_writes += usize::from(written.as_ref().is_err_and(is_too_many));
+    }
+    false
+}
+
+#[tokio::test]
+async fn whoever_floods_may_revoke_leases_only_with_the_gate_for_priority() {
+    let _alone = ONE_FLOOD.lock().await;
+    assert!(refuses_revocations_in_a_flood("--feature-gates=PriorityRequest=false").await);
+    assert!(!refuses_revocations_in_a_flood("--feature-gates=PriorityRequest=true").await);
 }
