@@ -39,7 +39,7 @@ impl Access {
     /// Lets a request in, or answers it.
     pub(crate) fn admit<B>(&self, request: &Request<B>) -> Result<Cors, Box<Response<Body>>> {
         let is_secured = request.extensions().get::<Secured>().is_some();
-        if request.version() == Version::HTTP_2 && (!is_secured || has_type_of_grpc(request)) {
+        if belongs_to_grpc(request) {
             return Ok(Cors(None));
         }
         let host = host(request);
@@ -71,6 +71,12 @@ impl Cors {
         }
         response
     }
+}
+
+/// Without TLS all of HTTP/2 does, as in etcd. By TLS, browsers speak it, too.
+pub(super) fn belongs_to_grpc<B>(request: &Request<B>) -> bool {
+    let is_secured = request.extensions().get::<Secured>().is_some();
+    request.version() == Version::HTTP_2 && (!is_secured || has_type_of_grpc(request))
 }
 
 fn allows(list: &[String], what: &str) -> bool {

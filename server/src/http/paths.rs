@@ -1,8 +1,10 @@
-//! What etcd's server makes of an HTTP/1 request before it looks for the path: an answer to who only asks for options, as load balancers do, and the way to a path that is written clumsily.
+//! What etcd's server makes of an HTTP request before it looks for the path: an answer to who only asks for options, as load balancers do, and the way to a path that is written clumsily.
 
 use axum::body::Body;
 use axum::http::header::{CONTENT_TYPE, HeaderValue, LOCATION};
-use axum::http::{Method, Request, Response, StatusCode, Version};
+use axum::http::{Method, Request, Response, StatusCode};
+
+use super::access::belongs_to_grpc;
 
 /// Whose port it is.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -15,7 +17,7 @@ pub(crate) enum Port {
 /// The answer to a request that no path needs to see.
 pub(crate) fn answer<B>(request: &Request<B>, port: Port) -> Option<Response<Body>> {
     let (method, path) = (request.method(), request.uri().path());
-    if request.version() == Version::HTTP_2 {
+    if belongs_to_grpc(request) {
         return None;
     }
     if method == Method::OPTIONS && (port == Port::Client || path == "*") {
@@ -75,8 +77,10 @@ fn escaped(location: &str) -> String {
 #[cfg(test)]
 mod tests {
     use axum::body::to_bytes;
+    use axum::http::Version;
 
     use super::*;
+    use crate::transport::connections::Secured;
 
     fn asked(method: Method, path: &str, port: Port) -> Option<Response<Body>> {
         answer(&Request::builder().method(method).uri(path).body(Body::empty()).unwrap(), port)
@@ -92,8 +96,10 @@ mod tests {
             assert!(asked(Method::OPTIONS, "/health", port).is_none());
         }
         assert!(asked(Method::GET, "/health", Port::Client).is_none());
-        let over_http2 = Request::options("/").version(Version::HTTP_2).body(Body::empty()).unwrap();
+        let mut over_http2 = Request::options("/").version(Version::HTTP_2).body(Body::empty()).unwrap();
         assert!(answer(&over_http2, Port::Client).is_none(), "which is gRPC's alone");
+        over_http2.extensions_mut().insert(Secured);
+        assert_eq!(answer(&over_http2, Port::Client).unwrap().status(), 200, "a browser asks so before it posts");
     }
 
     #[tokio::test]
