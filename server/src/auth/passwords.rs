@@ -1,7 +1,7 @@
 //! Passwords: made into hashes, and compared with them.
 //!
 //! Either costs tens of milliseconds of a processor, on purpose. So it is done by workers of its own, of which the binary runs a few on threads that give way to others, and never by whoever
-//! serves requests. Users take turns: a storm of wrong passwords for one delays only that one. What a password was found to be is remembered, so that a fleet that comes back at once gets in at
+//! serves requests. Users take turns: a storm of wrong passwords for one delays only that one, and gets only processors that nobody else wants. What a password was found to be is remembered, so that a fleet that comes back at once gets in at
 //! once, and one with an old password costs nothing. Invariant: no password is kept, logged, or written anywhere; what is remembered is a digest under a key that dies with the process.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -18,6 +18,18 @@ use tokio::sync::{Notify, oneshot};
 
 /// Bytes beyond which bcrypt does not look.
 const BYTES_MAX: usize = 72;
+
+/// Wrong passwords of a user, while more kept waiting, from which on they count as guesses.
+const WRONG_MAX: u32 = 2;
+
+/// Which passwords a worker takes. Each lane needs one.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Lane {
+    /// Nearly all.
+    Usual,
+    /// Those of users for whom somebody tries one after the other, until none of them waits.
+    Guesses,
+}
 
 /// Why a password was neither hashed nor compared.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -43,7 +55,8 @@ impl Debug for Passwords {
 
 struct Shared {
     state: Mutex<State>,
-    bell: Notify,
+    /// By lane.
+    bells: [Notify; 2],
     cost: u32,
     /// Goes into each digest.
     key: [u8; 32],
@@ -60,7 +73,10 @@ struct State {
 struct Jobs {
     by_user: BTreeMap<String, VecDeque<Job>>,
     count: usize,
-    last: String,
+    /// Whose turn it was, by lane.
+    last: [String; 2],
+    /// Wrong passwords of those who wait.
+    wrong: BTreeMap<String, u32>,
 }
 
 struct Job {
@@ -117,24 +133,37 @@ impl Jobs {
         Ok(())
     }
 
-    fn pop(&mut self) -> Option<Job> {
-        let after = self.by_user.range::<str, _>((Excluded(self.last.as_str()), Unbounded)).next();
-        let user = after.or_else(|| self.by_user.first_key_value()).map(|(user, _)| user.clone())?;
+    fn pop(&mut self, lane: Lane) -> Option<(String, Job)> {
+        let after = self.by_user.range::<str, _>((Excluded(self.last[lane as usize].as_str()), Unbounded));
+        let user = after.chain(&self.by_user).map(|(user, _)| user).find(|user| self.lane(user) == lane)?.clone();
         let waiting = self.by_user.get_mut(&user)?;
-        let job = waiting.pop_front();
+        let job = waiting.pop_front()?;
         if waiting.is_empty() {
             self.by_user.remove(&user);
+            self.wrong.remove(&user);
         }
-        self.count -= usize::from(job.is_some());
-        self.last = user;
-        job
+        self.count -= 1;
+        self.last[lane as usize].clone_from(&user);
+        Some((user, job))
     }
 
+    fn lane(&self, user: &str) -> Lane {
+        if self.wrong.get(user) == Some(&WRONG_MAX) { Lane::Guesses } else { Lane::Usual }
+    }
+
+    fn on_wrong(&mut self, user: String) {
+        if self.by_user.contains_key(&user) && self.lane(&user) == Lane::Usual {
+            *self.wrong.entry(user).or_default() += 1;
+        }
+    }
+
+    /// Only at the heads of the queues, where they have waited longest: in a storm this is done for each login.
     fn forget_those_who_left(&mut self) {
         for waiting in self.by_user.values_mut() {
-            waiting.retain(|job| !job.is_given_up());
+            while waiting.pop_front_if(|job| job.is_given_up()).is_some() {}
         }
         self.by_user.retain(|_, waiting| !waiting.is_empty());
+        self.wrong.retain(|user, _| self.by_user.contains_key(user));
         self.count = self.by_user.values().map(VecDeque::len).sum();
     }
 }
@@ -154,7 +183,7 @@ impl Passwords {
     pub fn new(cost: u32, mut dice: Entropy) -> Self {
         let key = dice.bytes();
         let state = State { jobs: Jobs::default(), verdicts: Verdicts::default(), dice };
-        Self { shared: Arc::new(Shared { state: Mutex::new(state), bell: Notify::new(), cost, key }) }
+        Self { shared: Arc::new(Shared { state: Mutex::new(state), bells: Default::default(), cost, key }) }
     }
 
     /// The hash of a new password.
@@ -172,7 +201,7 @@ impl Passwords {
             // Nobody has an empty name.
             state.jobs.push("", Job { password, work: Work::Hash { salt, answer } })?;
         }
-        self.shared.bell.notify_one();
+        self.shared.bells[Lane::Usual as usize].notify_one();
         answered.await.map_err(|_| PasswordError::Busy)
     }
 
@@ -189,13 +218,13 @@ impl Passwords {
                 return Ok(verdict);
             }
             state.jobs.push(user, Job { password, work: Work::Compare { hash, digest, answer } })?;
+            self.shared.bells[state.jobs.lane(user) as usize].notify_one();
         }
-        self.shared.bell.notify_one();
         answered.await.map_err(|_| PasswordError::Busy)
     }
 
-    /// Works off what waits, one by one, until `is_over`. It holds its thread up.
-    pub async fn work(self, is_over: impl Future<Output = ()>) {
+    /// Works off what waits in a lane, one by one, until `is_over`. It holds its thread up.
+    pub async fn work(self, lane: Lane, is_over: impl Future<Output = ()>) {
         tokio::pin!(is_over);
         loop {
             tokio::select! {
@@ -203,19 +232,19 @@ impl Passwords {
                 () = &mut is_over => return,
                 () = std::future::ready(()) => {}
             }
-            let job = self.lock().jobs.pop();
+            let job = self.lock().jobs.pop(lane);
             match job {
-                Some(job) if job.is_given_up() => {}
-                Some(job) => self.carry_out(job),
+                Some((_, job)) if job.is_given_up() => {}
+                Some((user, job)) => self.carry_out(user, job),
                 None => tokio::select! {
                     () = &mut is_over => return,
-                    () = self.shared.bell.notified() => {}
+                    () = self.shared.bells[lane as usize].notified() => {}
                 },
             }
         }
     }
 
-    fn carry_out(&self, Job { password, work }: Job) {
+    fn carry_out(&self, user: String, Job { password, work }: Job) {
         // Whoever asked may have left meanwhile.
         match work {
             Work::Hash { salt, answer } => {
@@ -231,6 +260,10 @@ impl Passwords {
                     // What is no hash belongs to no password.
                     let verdict = bcrypt::verify(password, hash).unwrap_or(false);
                     self.lock().verdicts.add(digest, verdict);
+                    if !verdict {
+                        self.lock().jobs.on_wrong(user);
+                        self.shared.bells[Lane::Guesses as usize].notify_one();
+                    }
                     verdict
                 });
                 let _ = answer.send(verdict);
@@ -273,7 +306,7 @@ mod tests {
     async fn passwords_are_known_by_their_hashes() {
         let passwords = passwords();
         let (stop, stopped) = oneshot::channel::<()>();
-        let working = tokio::spawn(passwords.clone().work(async { drop(stopped.await) }));
+        let working = tokio::spawn(passwords.clone().work(Lane::Usual, async { drop(stopped.await) }));
         let hash = passwords.hash("secret".to_owned()).await.expect("a hash");
         assert!(hash.starts_with("$2a$04$") && hash.len() == 60, "{hash}");
         assert_ne!(passwords.hash("secret".to_owned()).await.expect("a hash"), hash, "each has a salt of its own");
@@ -299,7 +332,7 @@ mod tests {
             jobs.push(user, job).expect("there is room");
             answers.push(answered);
         }
-        let order: Vec<String> = std::iter::from_fn(|| jobs.pop()).map(|job| job.password).collect();
+        let order: Vec<String> = std::iter::from_fn(|| jobs.pop(Lane::Usual)).map(|(_, job)| job.password).collect();
         assert_eq!(order, ["1", "4", "5", "2", "3"]);
         assert_eq!((jobs.count, jobs.by_user.len()), (0, 0));
     }
@@ -336,5 +369,17 @@ mod tests {
             assert!(verdicts.young.len() + verdicts.old.len() <= PASSWORD_VERDICTS_MAX);
         }
         assert_eq!(verdicts.get(&digest(1)), None);
+    }
+
+    #[test]
+    fn a_user_is_left_to_the_lane_of_guesses_until_none_waits() {
+        let mut jobs = Jobs::default();
+        for user in ["a", "b"] {
+            jobs.push(user, job("").0).expect("there is room");
+        }
+        (0..=WRONG_MAX).for_each(|_| jobs.on_wrong("a".into()));
+        let taken = [Lane::Usual, Lane::Usual, Lane::Guesses].map(|lane| jobs.pop(lane).map(|(user, _)| user));
+        assert_eq!(taken, [Some("b".into()), None, Some("a".into())]);
+        assert_eq!(jobs.lane("a"), Lane::Usual);
     }
 }

@@ -29,6 +29,7 @@ use detcd_io::peer::{Directory, Peer, Transport as _, inbox};
 use detcd_io::snap::membership;
 use detcd_io::store::lmdb::Lmdb;
 use detcd_io::wal::SEGMENT_BYTES;
+use detcd_server::auth::passwords::Lane;
 use detcd_server::compose::{Surroundings, assemble, lease_rules};
 use detcd_server::config::Config;
 use detcd_server::context::ServerContext;
@@ -415,17 +416,22 @@ impl Host<Lmdb> for Process<'_> {
 }
 
 impl Process<'_> {
-    /// Starts the threads that hash passwords: one for two processors. They give way to whoever serves requests.
+    /// Starts the threads that hash passwords: one for two processors, and one for guesses. They give way to whoever serves requests.
     fn hash_passwords(&mut self, member: &ServerContext<Lmdb>) -> std::io::Result<()> {
         let threads = std::thread::available_parallelism().map_or(1, usize::from).div_ceil(2);
-        for _ in 0..threads {
+        for lane in std::iter::repeat_n(Lane::Usual, threads).chain([Lane::Guesses]) {
             let (passwords, driver) = (member.auth().passwords().clone(), member.driver().clone());
             let working = async move {
                 priority::give_way();
-                passwords.work(driver.stopped()).await;
+                if lane == Lane::Guesses {
+                    priority::run_only_when_idle();
+                }
+                passwords.work(lane, driver.stopped()).await;
             };
             self.run_blocking("detcd-password", working)?;
         }
+        // Nobody waits for the last one: on a busy machine its hash takes many seconds.
+        self.threads.pop();
         Ok(())
     }
 
