@@ -8,6 +8,7 @@ use std::path::Path;
 use detcd_io::bbolt::write::Writer;
 use detcd_io::fault::Fault;
 use detcd_io::store::buckets::Bucket;
+use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 
 use super::inherit_owner;
 use super::source::Source;
@@ -81,7 +82,10 @@ impl<'a> BboltCopy<'a> {
     fn flush(&mut self) -> Result<(), Fault> {
         let (offset, pages) = self.writer.take();
         self.progress.bytes(offset, self.source.size()?);
-        self.file().write_all_at(&pages, offset).map_err(Fault::disk("write", self.path))
+        self.file().write_all_at(&pages, offset).map_err(Fault::disk("write", self.path))?;
+        // Linux then starts to write these pages, while the next ones are made. It is only advice: the sync at the end counts.
+        let _ = posix_fadvise(self.file(), offset.cast_signed(), 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
+        Ok(())
     }
 
     /// Makes the file durable, and gives it its name.
