@@ -79,7 +79,7 @@ impl CallError {
             Self::Lost(_) => "the connection broke; a write may have been carried out all the same",
             Self::Deadline(Some(cause)) => cause,
             Self::Deadline(None) => {
-                "the member took the request, and may still carry it out; raise --command-timeout, or see whether it has a leader: detcdctl endpoint status"
+                "the member has not answered, and may still carry out a change; raise --command-timeout, or see whether it has a leader: detcdctl endpoint status --explain"
             }
         };
         Some(hint.to_owned())

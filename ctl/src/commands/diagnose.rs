@@ -39,7 +39,7 @@ struct Collected {
 
 impl Diagnose {
     pub(super) async fn run(self, context: &Context) -> Outcome {
-        let endpoints = if self.cluster { known_members(context).await? } else { context.endpoints.clone() };
+        let endpoints = context.members(self.cluster).await?;
         let collecting = endpoints.iter().map(|endpoint| async move {
             let mut collected = Collected::default();
             (collected.fill(context, endpoint).await, collected)
@@ -64,11 +64,6 @@ impl Diagnose {
         archive(&self.file, &files).map_err(|error| Exit::IO.because(format!("cannot write {name}: {error}")))?;
         print_line(format!("Report of {} of {} endpoints saved at {name}", observed.len(), endpoints.len()))
     }
-}
-
-async fn known_members(context: &Context) -> Outcome<Vec<Endpoint>> {
-    let list = context.client().await?.call(pb::MemberListRequest { linearizable: false }).await?;
-    list.members.iter().filter_map(|member| member.client_ur_ls.first()).map(|url| Endpoint::parse(url)).collect()
 }
 
 impl Collected {

@@ -73,7 +73,11 @@ struct Health {
 
 impl Endpoints {
     pub(super) async fn run(self, context: &Context) -> Outcome {
-        let (endpoints, printer) = (context.endpoints(self.cluster).await?, context.printer);
+        let printer = context.printer;
+        let is_for_people = printer.is_terminal && matches!(printer.format, Format::Simple | Format::Table);
+        let explains = matches!(self.question, Question::Status { explain } if explain || is_for_people);
+        let endpoints =
+            if explains { context.members(self.cluster).await? } else { context.endpoints(self.cluster).await? };
         match self.question {
             Question::Health => {
                 print_health(printer, &join_all(endpoints.iter().map(|one| health(context, one))).await)
@@ -81,9 +85,13 @@ impl Endpoints {
             Question::Status { explain } => {
                 let (answers, failure) = ask_all(context, &endpoints, "status", pb::StatusRequest {}).await?;
                 print_status(printer, &answers)?;
-                if explain || printer.is_terminal && matches!(printer.format, Format::Simple | Format::Table) {
+                if explains {
                     let observing = answers.iter().map(|(client, status)| Observed::new(client, status.clone()));
-                    findings(&join_all(observing).await).iter().for_each(|finding| note(format!("Note: {finding}")));
+                    let found = findings(&join_all(observing).await);
+                    found.iter().for_each(|finding| note(format!("Note: {finding}")));
+                    if explain && found.is_empty() && failure.is_none() {
+                        note("Note: nothing wrong was found");
+                    }
                 }
                 failure.map_or(Ok(()), |failure| Err(failure.exit.silently()))
             }

@@ -72,11 +72,11 @@ pub(super) fn findings(all: &[Observed]) -> Vec<String> {
 }
 
 fn raft(status: &pb::StatusResponse, committed: u64) -> Option<String> {
-    if status.leader == 0 {
-        return Some("has no leader: more than half of the members must run and reach each other".to_owned());
-    }
     let lag = committed.saturating_sub(status.raft_applied_index);
-    (LAG_MAX < lag).then(|| format!("lags by {lag} entries: if that does not shrink, look at its disk and its network"))
+    if LAG_MAX < lag {
+        return Some(format!("lags by {lag} entries: if that does not shrink, look at its disk and its network"));
+    }
+    (status.leader == 0).then(|| "has no leader: it must reach more than half of the members".to_owned())
 }
 
 fn room(status: &pb::StatusResponse) -> Option<String> {
@@ -131,6 +131,7 @@ mod tests {
         let mut ill = member("b", 989, -2);
         ill.status = pb::StatusResponse {
             version: "3.6.0".into(),
+            leader: 0,
             raft_index: 7,
             raft_applied_index: 7,
             db_size: 80,

@@ -139,6 +139,15 @@ impl Context {
         Client::new(Rc::clone(&self.config), vec![endpoint.clone()]).await
     }
 
+    /// The same as [`Self::endpoints`] for who looks for trouble: it needs no leader, and has each member once.
+    pub(super) async fn members(&self, of_cluster: bool) -> Outcome<Vec<Endpoint>> {
+        if !of_cluster {
+            return self.endpoints(false).await;
+        }
+        let list = self.client().await?.call(pb::MemberListRequest { linearizable: false }).await?;
+        list.members.iter().filter_map(|member| member.client_ur_ls.first()).map(|url| Endpoint::parse(url)).collect()
+    }
+
     /// Those that were given, or all of their cluster.
     pub(super) async fn endpoints(&self, of_cluster: bool) -> Outcome<Vec<Endpoint>> {
         // Without any, the client says so.

@@ -35,7 +35,7 @@ pub(super) struct Top {
     /// The time in which writes and requests are counted.
     #[arg(long, default_value = "2s", value_parser = duration, value_name = "TIME")]
     interval: Duration,
-    /// So many reports; 0 for no end. Without it, a terminal gets them without end, and a pipe one.
+    /// So many reports; 0 for no end. Without it, a terminal gets them until Ctrl-C, and a pipe one.
     #[arg(short = 'n', long)]
     count: Option<u64>,
     /// Watchers and requests of all members, not only of the endpoints.
@@ -52,8 +52,8 @@ struct Member {
 impl Top {
     pub(super) async fn run(self, context: &Context) -> Outcome {
         let (client, prefix) = (context.client().await?, &self.options.prefix.0);
-        // What follows would wait for a member without end.
-        client.call(pb::StatusRequest {}).await?;
+        // What follows would wait for a member and a leader without end.
+        client.call(pb::RangeRequest { key: prefix_range(prefix).0, count_only: true, ..Default::default() }).await?;
         let (usage, mut progress, mut keys) = (RefCell::new(Usage::default()), Progress::new("reading"), 0_u64);
         // A key that was deleted has no version.
         let count =
@@ -61,7 +61,7 @@ impl Top {
         let read = async move |kv| {
             count(kv);
             keys += 1;
-            progress.show(|| format!("{keys} keys"));
+            progress.show(|| format!("key {keys}"));
             Ok(())
         };
         let mut watcher = Watcher::of_prefix(&client, prefix, client.scan(prefix, read).await? + 1);
@@ -80,7 +80,7 @@ impl Top {
     async fn report(&self, context: &Context, client: &Client, usage: &RefCell<Usage>) -> Outcome {
         let (printer, mut began) = (context.printer, Instant::now());
         let mut members = Vec::new();
-        for endpoint in context.endpoints(self.cluster).await? {
+        for endpoint in context.members(self.cluster).await? {
             members.push(Member { client: context.client_of(&endpoint).await?, requests: None });
         }
         join_all(members.iter_mut().map(Member::new_requests)).await;
@@ -89,12 +89,13 @@ impl Top {
             tokio::time::sleep(self.interval).await;
             let mut gaps = Vec::new();
             let requests = sum(join_all(members.iter_mut().map(Member::new_requests)).await, &mut gaps);
-            let watched = sum(join_all(members.iter().map(Member::watched)).await, &mut gaps);
+            let watched = sum(join_all(members.iter().map(|member| member.watched(self.interval))).await, &mut gaps);
             let status = client.call(pb::StatusRequest {}).await?;
             let mut usage = usage.borrow_mut();
             let mut sections = usage.sections(&self.options);
             sections.extend([self.watchers(&usage, watched), self.requests(requests)]);
             if count == 0 && printer.is_terminal && printer.format != Format::Json {
+                fit(&mut sections, gaps.len());
                 print(b"\x1b[H\x1b[2J")?;
             }
             let (summary, facts) = summary(&usage, &status, std::mem::replace(&mut began, Instant::now()).elapsed());
@@ -132,6 +133,20 @@ impl Top {
             head: &["requests", "method"],
             rows: rows.map(|(name, count)| (vec![count], name)).collect(),
         }
+    }
+}
+
+/// Shortens the longest tables until the report fits on the terminal, with so many notes below it.
+fn fit(sections: &mut [Section], notes: usize) {
+    let Some(size) = rustix::termios::tcgetwinsize(std::io::stdout()).ok().filter(|size| size.ws_row > 0) else {
+        return;
+    };
+    let tables: usize =
+        sections.iter().filter(|section| !section.rows.is_empty()).map(|section| section.rows.len() + 2).sum();
+    // The summary has two lines, the cursor one, and a note may take two.
+    for _ in usize::from(size.ws_row)..3 + tables + 2 * notes {
+        let longest = sections.iter_mut().map(|section| &mut section.rows).max_by_key(|rows| rows.len());
+        longest.filter(|rows| rows.len() > 1).and_then(Vec::pop);
     }
 }
 
@@ -174,12 +189,14 @@ impl Member {
         Ok(now.iter().map(|(method, count)| (method.clone(), count.saturating_sub(before(method)))).collect())
     }
 
-    async fn watched(&self) -> Outcome<Vec<((Bytes, Bytes), u64)>> {
+    /// A member that is down delays a report by no more than `patience`, or a second.
+    async fn watched(&self, patience: Duration) -> Outcome<Vec<((Bytes, Bytes), u64)>> {
         let missing =
             |cause: &str| Exit::ERROR.because(format!("the watchers of {} are left out: {cause}", self.client.name()));
         let (mut all, mut after) = (Vec::new(), 0);
         for _ in 0..PAGES_MAX {
-            let page = match self.client.call(detcdpb::WatchedRangesRequest { after }).await {
+            let asking = self.client.call(detcdpb::WatchedRangesRequest { after });
+            let page = match self.client.within(Some(patience.max(Duration::from_secs(1))), asking).await {
                 Ok(page) => page.ranges,
                 Err(error) if error.is_unimplemented() => return Err(missing("etcd does not tell them")),
                 Err(error) => return Err(missing(&error.to_string())),

@@ -66,3 +66,11 @@ fn a_status_tells_of_a_quota_that_is_nearly_used_only_who_asks() {
     eventually(|| member.run("detcdctl endpoint status --explain 2>&1").contains("of its quota of 1.2 MB"));
     assert_eq!(member.run("detcdctl endpoint status 2>&1").lines().count(), 1);
 }
+
+#[test]
+fn without_a_leader_a_status_says_so_and_top_ends() {
+    let member = Member::new();
+    member.run("detcdctl member add absent --peer-urls unix://absent:1");
+    eventually(|| member.run("detcdctl endpoint status --cluster --explain 2>&1").contains("has no leader"));
+    member.refuses("ETCDCTL_COMMAND_TIMEOUT= timeout 60 detcdctl top --cluster", 1, "deadline exceeded");
+}
