@@ -19,7 +19,12 @@ pub(crate) fn quoted(bytes: impl AsRef<[u8]>) -> String {
 
 /// Text that a terminal shows and does not obey.
 pub(crate) fn harmless(bytes: &[u8]) -> String {
-    escaped(bytes, |letter| !letter.is_control() || matches!(letter, '\n' | '\t'))
+    escaped(bytes, |letter| match letter {
+        '\n' | '\t' => true,
+        // These turn the direction of writing.
+        '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => false,
+        _ => !letter.is_control(),
+    })
 }
 
 /// The same on one line.
@@ -105,6 +110,7 @@ mod tests {
     fn control_characters_and_stray_bytes_are_escaped() {
         let bytes = b"a\"\n\x1b[2J\xc2\x9b\xc3\xa9\xff";
         assert_eq!(quoted(bytes), r#""a\"\n\x1b[2J\u009bé\xff""#);
+        assert_eq!(harmless("\u{202e}".as_bytes()), "\\u202e");
         assert_eq!(harmless(bytes), "a\"\n\\x1b[2J\\u009bé\\xff");
     }
 }
