@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use detcd_io::disk::RealDisk;
 use detcd_io::fault::Fault;
+use detcd_io::store::backend::Backend as _;
 
 use super::bbolt_copy::{self, Edits};
 use super::source::{Format, LMDB_FILE, Source};
@@ -50,10 +51,11 @@ impl Defrag {
 }
 
 fn replace_lmdb(source: &Source, staged: &Path) -> Result<(), Fault> {
-    drop(lmdb_copy::copy(source, staged)?);
+    let used = now(lmdb_copy::copy(source, staged)?.size())?.allocated;
     let (new, old) = (staged.join(LMDB_FILE), &source.path);
-    File::open(&new)
-        .and_then(|new| inherit_owner(&new, &fs::metadata(old)?))
-        .map_err(Fault::disk("keep the owner of", old))?;
+    let file = File::options().write(true).open(&new).map_err(Fault::disk("open", &new))?;
+    // The rest is room that was taken for transactions; a member takes its own.
+    file.set_len(used).map_err(Fault::disk("truncate", &new))?;
+    fs::metadata(old).and_then(|old| inherit_owner(&file, &old)).map_err(Fault::disk("keep the owner of", old))?;
     now(appear(&RealDisk::default(), &new, old))
 }

@@ -13,7 +13,7 @@ fn a_store_is_hashed_defragmented_migrated_and_restored_but_not_under_its_member
     let length = || member.path("d/member/lmdb/data.mdb").metadata().unwrap().len();
     let before = length();
     member.run("chmod 640 d/member/lmdb/data.mdb; detcdutl defrag --data-dir d");
-    assert!(length() < before);
+    assert!(length() < before / 10);
     assert_eq!(member.run("stat -c %a d/member/lmdb/data.mdb"), "640\n");
     assert_eq!(member.run("detcdutl hashkv d"), format!("{} 8, 8\n", hash.trim()));
     assert!(
