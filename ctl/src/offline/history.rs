@@ -7,6 +7,7 @@ use clap::Args;
 use detcd_core::mvcc::KeyValue;
 use detcd_io::store::buckets::{Bucket, RowKind};
 
+use super::checksum;
 use super::source::Source;
 use super::times::{self, Times};
 use crate::command_line::Word;
@@ -37,6 +38,7 @@ impl History {
     pub(super) fn run(self, patience: Duration, printer: Printer) -> Outcome {
         let path = self.file.as_ref().or(self.data_dir.as_ref()).expect("one of them is required");
         let source = Source::open(path, patience)?;
+        checksum::warn_of_damage(&source.path);
         let times = if path.is_dir() { Times::read(path)? } else { Times::default() };
         let mut printed = None;
         source.scan(Bucket::Key.name(), &mut |key, value| {
@@ -51,7 +53,7 @@ impl History {
             note(format!("Note: the history before revision {compacted} is compacted"));
         }
         printed.unwrap_or_else(|| {
-            Err(Exit::ERROR.because(format!("{} has no revision of {}", path.display(), text::quoted(&self.key.0))))
+            Err(Exit::ERROR.because(format!("{} has no revision of {}", path.display(), text::quoted(&self.key.0))).hint("try --prefix; the last writes of a killed member are only in its log, so restore its directory first"))
         })
     }
 

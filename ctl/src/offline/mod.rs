@@ -5,6 +5,7 @@
 //! Reading order: [`cli`], `source` (the rows of any store), then a file for each command. `bbolt_copy`, `lmdb_copy` and [`database`] write stores.
 
 mod bbolt_copy;
+mod checksum;
 pub mod cli;
 pub mod database;
 mod defrag;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use detcd_io::store::buckets::{self, Bucket, RowKind};
 
+use super::checksum;
 use super::database::Digest;
 use super::source::Source;
 use crate::failure::Outcome;
@@ -11,6 +12,7 @@ use crate::output::json::Object;
 use crate::output::{Printer, text};
 
 pub(super) fn run(source: &Source, printer: Printer) -> Outcome {
+    checksum::warn_of_damage(&source.path);
     let (mut digest, mut alive, mut revision) = (Digest::default(), BTreeSet::<Box<[u8]>>::new(), 0);
     for table in source.tables()? {
         digest.begin(&table);

@@ -26,6 +26,11 @@ impl Times {
         self.0.get(place).filter(|noted| place > 0 || noted.revision == revision).map(|noted| noted.millis)
     }
 
+    /// The last note, if it is from before this time.
+    pub(super) fn ends_before(&self, millis: u64) -> Option<RevisionTime> {
+        self.0.last().copied().filter(|last| last.millis < millis)
+    }
+
     /// The newest revision that was certainly there by then, also if the clock was set back later. The error is the cause.
     pub(super) fn revision_at(&self, millis: u64) -> Result<i64, String> {
         let first = self.0.first().ok_or("has no times of revisions, which only detcd notes: give --to-revision")?;

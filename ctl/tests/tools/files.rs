@@ -51,3 +51,10 @@ fn a_status_is_printed_as_etcdutl_prints_it() {
     assert_eq!(status("bbolt/mixed.db -w table"), table);
     assert_eq!(status("etcd/restored/member/snap/db"), "3b6cb08f, 24, 14, 25 kB, 3.7.0\n");
 }
+
+#[test]
+fn a_status_warns_of_a_wrong_checksum() {
+    let script =
+        r#"head -c 32 /dev/zero | cat "$GOLDEN/etcd/auth/member/snap/db" - > b; detcdutl snapshot status b 2>&1"#;
+    assert!(Member::stopped().run(script).contains("the backup is damaged"));
+}

@@ -15,6 +15,8 @@ fn a_backup_and_the_log_give_a_revision_that_the_store_has_compacted() {
     member.refuses("detcdutl restore b --to-revision 4", 1, "ends at revision 2");
     member.refuses("detcdutl restore b --to-revision 7 --from-data-dir d", 1, "ends at revision 6");
     member.refuses("detcdutl restore b --to-time 2001-01-01T00:00Z --from-data-dir d", 1, "knows times only from");
+    member.refuses("detcdutl restore d --to-time 2999-01-01T00:00Z --from-wal-dir w", 1, "Warning: the times end with");
+    member.refuses("detcdutl restore b --from-data-dir .", 1, "name that by --from-wal-dir");
     for moment in ["--to-revision 4".to_owned(), format!("--to-time {time}")] {
         member.kill();
         member.run(&format!("rm -rf r; detcdutl snapshot restore b --data-dir r --from-data-dir d {moment}"));

@@ -90,12 +90,26 @@ impl Moment {
             (Some(_), None) => {
                 return Err(Exit::BAD_ARGUMENTS.because("--to-time needs --from-data-dir: a backup has no times"));
             }
-            (Some(time), Some(member)) => {
-                Some(Times::read(member)?.revision_at(time).map_err(|cause| refused(member, cause))?)
-            }
+            (Some(time), Some(member)) => Some(revision_at(time, member)?),
         };
-        Ok((revision, self.from_wal_dir.clone().or_else(|| Some(MemberPaths::new(member?.to_owned(), None).wal_dir))))
+        let log = self.from_wal_dir.clone().or_else(|| Some(MemberPaths::new(member?.to_owned(), None).wal_dir));
+        if let Some(log) = log.as_ref().filter(|log| matches!(log.try_exists(), Ok(false))) {
+            let failure = Exit::ERROR.because(format!("there is no log in {}", log.display()));
+            return Err(failure.hint("if the member ran with --wal-dir, name that by --from-wal-dir"));
+        }
+        Ok((revision, log))
     }
+}
+
+fn revision_at(time: u64, member: &Path) -> Outcome<i64> {
+    let noted = Times::read(member)?;
+    if let Some(last) = noted.ends_before(time) {
+        let (revision, when) = (last.revision, times::text(last.millis));
+        note(format!(
+            "Warning: the times end with revision {revision} at {when}. A member that was killed may have more: without --to-time all is restored"
+        ));
+    }
+    Ok(noted.revision_at(time).map_err(|cause| refused(member, cause))?)
 }
 
 impl RestoreArguments {
@@ -105,7 +119,8 @@ impl RestoreArguments {
         }
         let (revision, log) = self.moment.resolve(&self.file)?;
         let restore = self.into_restore(revision, log).map_err(ToolError::from)?;
-        let (revision, member, cluster) = (restore.run(patience)?, restore.cluster.member, restore.cluster.cluster.0);
+        let (revision, member, cluster) =
+            (restore.run(patience)?.max(1), restore.cluster.member, restore.cluster.cluster.0);
         let directory = restore.places.data_dir.display();
         // etcdutl has nothing on stdout either.
         note(format!("restored revision {revision} to {directory}: member {member} of cluster {cluster:x}"));

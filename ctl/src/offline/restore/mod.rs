@@ -2,10 +2,9 @@
 //!
 //! Everything is written under another name and appears by a rename, so that a kill leaves all or nothing that counts.
 //!
-//! Reading order: [`arguments`], this file, `checksum` (whether the backup is whole), `forward` (what a log adds to it), `rewrite` (its rows for the new cluster).
+//! Reading order: [`arguments`], this file, `forward` (what a log adds to it), `rewrite` (its rows for the new cluster).
 
 pub(super) mod arguments;
-mod checksum;
 mod forward;
 mod rewrite;
 
@@ -27,7 +26,7 @@ use detcd_io::wal::{self, SnapshotRecord};
 use detcd_proto::raftpb::ConfState;
 
 use crate::offline::source::Source;
-use crate::offline::{ToolError, appear, now, refused, remove};
+use crate::offline::{ToolError, appear, checksum, now, refused, remove};
 
 /// Behind the name of a directory that is not finished.
 const STAGED: &str = "restoring";

@@ -101,7 +101,7 @@ fn leases(source: &Source, mut missing: BTreeSet<LeaseId>) -> Result<Edits, Faul
         Ok(())
     })?;
     if !missing.is_empty() {
-        note(format!("Note: {} leases that ended later are back, with a TTL of {REVIVED_TTL} s", missing.len()));
+        note(format!("Note: leases that ended later are back with a TTL of {REVIVED_TTL} s: {}", missing.len()));
     }
     rows.extend(missing.into_iter().map(|id| LeaseRow { id, ttl: REVIVED_TTL, remaining: 0 }));
     Ok(rows.iter().map(|row| (lease_key(row.id).into(), Some(encode_lease(row).into()))).collect())

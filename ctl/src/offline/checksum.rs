@@ -9,6 +9,7 @@ use detcd_io::fault::Fault;
 use sha2::{Digest as _, Sha256};
 
 use crate::offline::{ToolError, refused};
+use crate::output::note;
 
 const DIGEST_BYTES: usize = 32;
 /// The length of every database is a multiple of this.
@@ -33,6 +34,13 @@ pub(super) fn expected(path: &Path) -> Result<Expected, ToolError> {
     let mut expected = Expected { bytes: size - DIGEST_BYTES as u64, digest: [0; DIGEST_BYTES] };
     file.read_exact_at(&mut expected.digest, expected.bytes).map_err(Fault::disk("read", path))?;
     Ok(expected)
+}
+
+/// For commands that only look, and go on as etcdutl's do. What has no checksum is taken as it is.
+pub(super) fn warn_of_damage(path: &Path) {
+    if let Ok(Err(damage)) = expected(path).map(|expected| expected.check(path)) {
+        note(format!("Warning: {damage}"));
+    }
 }
 
 impl Expected {
