@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use detcd_core::command::Command;
+use detcd_core::command::{Command, DeleteRangeRequest, Op, PutRequest, TxnRequest};
 use detcd_core::ids::Revision;
 use detcd_core::mvcc::View;
 use detcd_core::mvcc::hash::{HashRule, HashStart, RowKind};
@@ -48,7 +48,11 @@ fn slowly(rows: &Rows, revision: i64, compacted: i64) -> Vec<Revision> {
     let mut keep = BTreeSet::new();
     for (_, key, _) in rows {
         let newest = rows.iter().filter(|row| row.1 == key && row.0.main <= revision).max_by_key(|row| row.0);
-        if let Some((at, _, RowKind::Put)) = newest {
+        let is_deleted_there =
+            rows.iter().any(|row| row.1 == key && row.0.main == revision && row.2 == RowKind::Tombstone);
+        if let Some((at, _, RowKind::Put)) = newest
+            && !is_deleted_there
+        {
             keep.insert(*at);
         }
     }
@@ -113,4 +117,18 @@ fn a_search_past_many_dead_keys_comes_in_slices() {
     assert_eq!((rule.revision(), rule.compacted()), (102, -1));
     assert!(rule.is_newest(&store, &bytes("099"), Revision::new(101, 0)));
     assert!(!rule.is_newest(&store, &bytes("098"), Revision::new(100, 0)));
+}
+
+/// Seeds 1200 and 1364 of the comparison with etcd.
+#[test]
+fn a_key_that_is_deleted_and_put_again_counts_as_dead_in_that_revision() {
+    for (put_again, counts) in [("a", true), ("new", false)] {
+        let mut store = Store::default();
+        store.put("a", "");
+        store.compacted = store.current;
+        let all = DeleteRangeRequest { key: bytes("\0"), range_end: bytes("\0"), prev_kv: false };
+        let success = vec![Op::DeleteRange(all), Op::Put(PutRequest { key: bytes(put_again), ..Default::default() })];
+        store.apply(Command::Txn(TxnRequest { success, ..Default::default() }), &[usize::MAX]);
+        assert_eq!(rule(&store, 3, &[1]).unwrap().is_newest(&store, b"a", Revision::new(2, 0)), counts, "{put_again}");
+    }
 }

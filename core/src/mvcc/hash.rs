@@ -7,7 +7,7 @@
 //! Invariant: the answer for one row depends on nothing but the row, the two revisions and the index.
 
 use super::key_range::KeyRange;
-use super::view::{Scan, View};
+use super::view::{KeyAt, Scan, View};
 use crate::ids::Revision;
 use crate::reply::Rejected;
 
@@ -77,12 +77,20 @@ impl HashStart {
         let (span, at) = (KeyRange::all(), Revision::end_of(self.revision));
         let after = self.after.as_deref();
         let chunk = view.keys(&Scan { span: &span, at, after, keys_max: 1, visits_max: budget });
-        if chunk.keys.is_empty() && chunk.resume.is_some() {
+        let is_found = chunk.keys.iter().any(|found| !self.is_put_again(view, found));
+        if !is_found && chunk.resume.is_some() {
             self.after = chunk.resume;
             return None;
         }
-        let alive = if chunk.keys.is_empty() { Alive::None } else { Alive::Some };
+        let alive = if is_found { Alive::Some } else { Alive::None };
         Some(HashRule { revision: self.revision, compacted: self.compacted, alive })
+    }
+
+    /// Whether the hashed revision deleted the key before it put it. etcd's search stops at the deletion, and takes the key for dead.
+    fn is_put_again(&self, view: &impl View, found: &KeyAt) -> bool {
+        self.compacted < self.revision
+            && found.facts.created == self.revision
+            && view.key_at(&found.key, Revision::end_of(self.revision - 1)).is_some()
     }
 }
 

@@ -220,7 +220,15 @@ impl Twins {
     fn slow_hash(&self, revision: i64) -> u32 {
         let compacted = self.store.compacted();
         let left = left_by(&self.rows, compacted);
-        slow_hash(&left, revision, compacted, &kept(&left, revision, Told::LiveOnly))
+        let key_of = |place: &Bytes| buckets::decode_key_value(left[place].clone()).unwrap().key;
+        // etcd takes these for dead, also if the same revision has put them again.
+        let deleted_there = left.keys().filter(|place| {
+            let (at, kind) = RevisionKey::parse(place).unwrap();
+            at.main == revision && compacted < revision && kind == buckets::RowKind::Tombstone
+        });
+        let (dead, mut keep) = (Vec::from_iter(deleted_there.map(key_of)), kept(&left, revision, Told::LiveOnly));
+        keep.retain(|place| !dead.contains(&key_of(place)));
+        slow_hash(&left, revision, compacted, &keep)
     }
 
     /// What a key holds now, by the twin's rows.

@@ -106,7 +106,15 @@ impl Rows {
         // Rows lie by their revisions.
         let until = |revision| self.places.partition_point(|place| place.main <= revision);
         let (old, end) = (until(compacted.min(revision)), until(revision));
-        let keeps_some = self.places[..end].iter().any(|place| place.is_left_by(compacted) && is_kept(place));
+        // etcd takes a key for dead that this very revision deleted and put again.
+        let there = self.changes.get(&revision).filter(|_| compacted < revision && matches!(kept, Kept::Live));
+        let is_put_again = |change: &&Change| matches!(change, Change::Delete(key) if self.at(key, revision).is_some());
+        let put_again = there.into_iter().flatten().filter(is_put_again).count();
+        let keeps_some = self.places[..end]
+            .iter()
+            .filter(|place| place.is_left_by(compacted) && is_kept(place))
+            .nth(put_again)
+            .is_some();
         let is_counted = |place: &Place| {
             let is_own_delete = place.main == compacted && place.is_tombstone;
             place.is_left_by(compacted) && (is_kept(place) || !keeps_some) && !is_own_delete
