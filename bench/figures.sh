@@ -7,6 +7,8 @@ report=$1
 page=$2
 
 machine=$(awk '/^## / { here = /Machine$/ } here && /^- / && ++found < 3 { printf "%s%s", comma, substr($0, 3); comma = ", " }' "$report")
+# Kernels keep a few MiB more or less for themselves.
+if [[ $machine =~ ([0-9]+)\ MiB ]]; then machine=${machine/"${BASH_REMATCH[0]}"/$(((BASH_REMATCH[1] + 512) / 1024)) GiB}; fi
 if ! grep -qxF "Machine: $machine." "$page"; then
   echo "$page stays as it is: its figures are not from a machine with $machine. Those of this run are in $report." >&2
   exit
