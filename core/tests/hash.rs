@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use detcd_core::command::{Command, DeleteRangeRequest, Op, PutRequest, TxnRequest};
 use detcd_core::ids::Revision;
-use detcd_core::mvcc::View;
 use detcd_core::mvcc::hash::{HashRule, HashStart, RowKind};
+use detcd_core::mvcc::{View, validate};
 use detcd_core::reply::Rejected;
 use proptest::prelude::*;
 
@@ -78,7 +78,8 @@ proptest! {
         slices in any_slices(),
     ) {
         let (mut store, mut rows) = (Store::default(), Rows::new());
-        for txn in txns {
+        // One that puts a key twice is refused before the log, so etcd has no hash of it.
+        for txn in txns.into_iter().filter(|txn| validate::txn(txn, usize::MAX).is_ok()) {
             for write in store.apply(Command::Txn(txn), &[usize::MAX]).writes {
                 match write {
                     detcd_core::apply::Write::Row { revision, kv } => rows.push((revision, kv.key, RowKind::Put)),
