@@ -72,8 +72,14 @@ func members(s *stage) {
 		ctl move-leader x
 		ctl downgrade validate`)
 	s.in(five, `ctl downgrade validate 3.6 %w`)
+	waitForFreshID()
 	// Members are listed in the order of their fresh ids.
 	s.ok(`ctl member add voter --peer-urls http://$DEAD | tr ',"' '\n\n' | sort`, freshMember)
+}
+
+// waitForFreshID waits for the next second: the id of a member that was removed cannot be had again.
+func waitForFreshID() {
+	time.Sleep(time.Until(time.Now().Truncate(time.Second).Add(time.Second)))
 }
 
 // addLearner leaves its id in $LEARNER. An id comes of the second in which it is made, so twins mostly make the same one.
@@ -81,8 +87,7 @@ func (s *stage) addLearner(format string) {
 	line := `ctl member add new --learner --peer-urls http://$DEAD -w ` + strings.Replace(format, "+", " --hex", 1)
 	s.lines = append(s.lines, line)
 	for {
-		// The id of a member that was removed cannot be had again.
-		time.Sleep(time.Until(time.Now().Truncate(time.Second).Add(time.Second)))
+		waitForFreshID()
 		first, second := s.start(s.theirs, line), s.start(s.ours, line)
 		theirs, ours := first.wait(), second.wait()
 		ids := map[*side]uint64{}
