@@ -9,7 +9,12 @@ trap 'kill $(jobs -p) 2>/dev/null || true; wait; rm -rf "$root"' EXIT
 make --no-print-directory install package PREFIX="$root/make" PACKAGES="$root"
 mkdir "$root/tarball"
 tar -C "$root/tarball" --strip-components=1 -xzf "$root"/detcd-*-"$(uname -m)".tar.gz
-CARGO_NET_GIT_FETCH_WITH_CLI=true cargo install --quiet --locked --git "file://$PWD" --root "$root/cargo" --profile quick --target-dir target detcd-server detcd-ctl
+# cargo cannot fetch from a shallow clone, which is what CI often has.
+git init --quiet "$root/source"
+git archive HEAD | tar -x -C "$root/source"
+git -C "$root/source" add --force .
+git -C "$root/source" -c user.name=detcd -c user.email= commit --quiet --no-gpg-sign --message source
+CARGO_NET_GIT_FETCH_WITH_CLI=true cargo install --quiet --locked --git "file://$root/source" --root "$root/cargo" --profile quick --target-dir target detcd-server detcd-ctl
 
 for way in make tarball; do
     share=$root/$way/share
