@@ -31,8 +31,8 @@ BENCH_REPORT = $(or $(OUT),target/bench.md)
 
 # Each run is a thread that allocates much and then ends: its pages are kept for the next one. They may be huge: 4 % faster, and some MB more.
 SIM_ALLOCATOR = MIMALLOC_PURGE_DELAY=-1
-# `campaign` runs fastest. `sim` builds in half the time, for runs that take half as long again; `quick` in a quarter, for runs that take ten times as long.
-SIM_PROFILE ?= $(shell [ "$(N)" -le 20 ] && echo quick || echo campaign)
+# `campaign` runs fastest. `sim` builds in half the time, for runs that take half as long again; `sim-quick` in a quarter, for runs that take ten times as long.
+SIM_PROFILE ?= $(shell [ "$(N)" -le 20 ] && echo sim-quick || echo campaign)
 # Runs at a time: one for each processor, unless each is to be printed.
 JOBS ?= $(if $(filter-out 0,$(TRACE)),1,$(shell getconf _NPROCESSORS_ONLN))
 SIM = $(SIM_ALLOCATOR) RUSTFLAGS="--cfg madsim" cargo run --profile $(SIM_PROFILE) --target-dir target/sim -p detcd-sim --bin detcd-sim --
