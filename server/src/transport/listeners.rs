@@ -192,7 +192,10 @@ pub(crate) fn serve_clients<B: Backend>(
         .with(LockServer::new(LockService::new(member.clone())).max_decoding_message_size(receive_max))
         .with(ElectionServer::new(ElectionService::new(member.clone())).max_decoding_message_size(receive_max))
         .with(HealthServer::new(HealthService::new(member.clone())))
-        .with(DiagnosticsServer::new(DiagnosticsService::new(member.clone(), info)));
+        .with(
+            DiagnosticsServer::new(DiagnosticsService::new(member.clone(), info))
+                .max_decoding_message_size(receive_max),
+        );
     let (grpc, mut tasks) = (Arc::new(grpc), JoinSet::new());
     let access = Arc::new(Access::new(config.limits.browsers.clone()));
     let json = || {
