@@ -10,7 +10,7 @@ use std::path::Path;
 /// In `member/`.
 const NEWER: &str = "revision-times";
 const OLDER: &str = "revision-times.old";
-/// Of each file: two days of a line a second.
+/// Of each file: more than a day of a line a second.
 const BYTES_MAX: u64 = 4 << 20;
 
 /// A revision, and a time at which it was applied already.
