@@ -149,7 +149,6 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
         "thread::Builder",
         &["core", "io", "server"],
         &[
-            "server/src/process/run.rs",
             "server/src/log/queue.rs",
             "server/src/log/rotate.rs",
             "server/src/transport/resolver.rs",
@@ -158,11 +157,7 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
             "server/src/process/worker_threads.rs",
         ],
     ),
-    (
-        "runtime::Builder",
-        &["core", "io", "server"],
-        &["server/src/process/run.rs", "server/src/process/worker_threads.rs"],
-    ),
+    ("runtime::Builder", &["core", "io", "server"], &["server/src/process/worker_threads.rs"]),
     ("process::exit", &["core", "io", "server", "sim", "ctl", "bench"], &[]),
     ("HashMap", &["core", "io"], &[]),
     ("HashSet", &["core", "io"], &[]),

@@ -23,7 +23,6 @@ use detcd_io::clock::wall_millis;
 use detcd_io::disk::RealDisk;
 use detcd_io::driver::Peers;
 use detcd_io::entropy::Entropy;
-use detcd_io::fault::Fault;
 use detcd_io::peer::snapshot_receiver::{SnapshotReceiver, receiver};
 use detcd_io::peer::{Directory, Peer, Transport as _, inbox};
 use detcd_io::snap::membership;
@@ -33,12 +32,10 @@ use detcd_server::auth::passwords::Lane;
 use detcd_server::compose::{Surroundings, assemble, lease_rules};
 use detcd_server::config::Config;
 use detcd_server::context::ServerContext;
-use detcd_server::corruption::at_start::Inconsistent;
 use detcd_server::grpc::diagnostics::ProcessInfo;
-use detcd_server::life::{self, Ended, Host, live};
+use detcd_server::life::{Ended, Host, live};
 use detcd_server::log::{Line, Log, Severity};
 use nix::libc::c_int;
-use tokio::runtime::Builder;
 use tokio::sync::watch;
 
 use crate::metrics::{Metrics, Sources};
@@ -48,99 +45,19 @@ use crate::peer::starting::Starting;
 use crate::peer::{Membership, Network, times};
 use crate::process::allocator;
 use crate::process::descriptors;
+use crate::process::failure::Failure;
 use crate::process::priority;
 use crate::process::revision_times;
 use crate::process::signals::Told;
 use crate::process::systemd;
-use crate::process::worker_threads::Workers;
+use crate::process::worker_threads::{Workers, run_alone};
 use crate::transport::connection_limit::{Listener, Places};
 use crate::transport::dialer::Dialer;
 use crate::transport::listeners::{self, Bound, ClientListener, Serving};
 use crate::transport::resolver::Names;
-use crate::transport::tls::Unusable;
 
 /// For the names of this member's own URLs to be found, as in etcd.
 const NAMES_WITHIN: Duration = Duration::from_secs(30);
-
-/// Why a member ended that nobody told to.
-#[derive(Debug)]
-pub(crate) enum Failure {
-    /// It did not start.
-    Boot(BootError),
-    /// A port could not be bound.
-    Listener { network: &'static str, address: String, cause: String },
-    /// A certificate, key or list cannot be used.
-    Tls(Unusable),
-    /// The machine failed.
-    Fault(Fault),
-    /// The process could not be set up.
-    Process(std::io::Error),
-    /// The member holds other data than its cluster.
-    Inconsistent(Inconsistent),
-}
-
-impl From<life::Failure> for Failure {
-    fn from(failure: life::Failure) -> Self {
-        match failure {
-            life::Failure::Fault(fault) => Self::Fault(fault),
-            life::Failure::Process(error) => Self::Process(error),
-            life::Failure::Inconsistent(why) => Self::Inconsistent(why),
-        }
-    }
-}
-
-impl Failure {
-    /// The last line of the log.
-    pub(crate) fn line(&self) -> Line {
-        match self {
-            Self::Boot(error) => {
-                let line = Line::new(Severity::Fatal, "discovery failed").with("error", error.to_string());
-                with_hint(line, &error.hint())
-            }
-            Self::Listener { network, address, cause } => {
-                let line = Line::new(Severity::Fatal, "discovery failed");
-                let error = format!("listen {network} {address}: bind: {cause}");
-                with_hint(line.with("error", error), listener_hint(network, cause))
-            }
-            Self::Tls(error) => {
-                let line = Line::new(Severity::Fatal, "discovery failed").with("error", error.to_string());
-                with_hint(line, &error.hint)
-            }
-            Self::Fault(fault) => {
-                let line = Line::new(Severity::Fatal, "the member stops: the machine failed");
-                with_hint(line.with("error", fault.to_string()), fault.hint())
-            }
-            Self::Inconsistent(why) => {
-                let line = Line::new(Severity::Fatal, "discovery failed").with("error", why.to_string());
-                with_hint(line, why.hint())
-            }
-            Self::Process(error) => Line::new(Severity::Fatal, "cannot start").with("error", error.to_string()),
-        }
-    }
-}
-
-/// What to do about a port that could not be bound.
-fn listener_hint(network: &str, cause: &str) -> &'static str {
-    match cause {
-        "address already in use" if network == "unix" => {
-            "another process listens at this path (ss -lxp tells which), or something else lies there than a socket: name another path"
-        }
-        _ if network == "unix" => "this user must be able to make a file there, with a path of at most 107 bytes",
-        "address already in use" => {
-            "another process has this port (ss -tanp tells which): end it, or choose other ports in the --listen-…-urls, and the same in the URLs that are advertised"
-        }
-        "cannot assign requested address" => {
-            "no interface of this machine has that address: compare it with ip address"
-        }
-        "permission denied" => "this user may not listen on ports below 1024: choose a higher one",
-        _ => "",
-    }
-}
-
-/// What to do about it, where that is not said already.
-fn with_hint(line: Line, hint: &str) -> Line {
-    if hint.is_empty() { line } else { line.with("hint", hint) }
-}
 
 /// The counters beside the data directory. Writing them is best effort: it never stops a start.
 struct Counters {
@@ -374,13 +291,8 @@ enum Clients {
 impl Host<Lmdb> for Process<'_> {
     type Signal = c_int;
 
-    /// On a thread of its own, which has a small runtime for the part's queues and pauses.
     fn run_blocking(&mut self, name: &str, part: impl Future<Output = ()> + Send + 'static) -> std::io::Result<()> {
-        let run = || {
-            let runtime = Builder::new_current_thread().enable_time().build();
-            runtime.expect("without sockets it needs nothing of the system").block_on(part);
-        };
-        self.threads.push(std::thread::Builder::new().name(name.to_owned()).spawn(run)?);
+        self.threads.push(run_alone(name, part)?);
         Ok(())
     }
 

@@ -8,7 +8,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::thread::{self, Thread, available_parallelism};
+use std::thread::{self, JoinHandle, Thread, available_parallelism};
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -78,6 +78,14 @@ impl Workers {
         let watcher = thread::Builder::new().name("detcd-look".to_owned()).spawn(move || watch(&handle, &watched))?;
         Ok(Self { runtime, seen, watcher: watcher.thread().clone() })
     }
+}
+
+/// Runs a part on a thread of its own, which has a small runtime for the part's queues and pauses.
+pub(crate) fn run_alone(name: &str, part: impl Future<Output = ()> + Send + 'static) -> io::Result<JoinHandle<()>> {
+    thread::Builder::new().name(name.to_owned()).spawn(|| {
+        let runtime = Builder::new_current_thread().enable_time().build();
+        runtime.expect("without sockets it needs nothing of the system").block_on(part);
+    })
 }
 
 /// Wakes a worker whenever one has worked on for a while and no other has looked for news.

@@ -40,7 +40,7 @@ use crate::http::access::Access;
 use crate::metrics::Metrics;
 use crate::peer::{self, Network};
 use crate::process::descriptors;
-use crate::process::run::Failure;
+use crate::process::failure::Failure;
 use crate::transport::connection_limit::{Listener, Places};
 use crate::transport::connections::{self, Answering, Speaks};
 use crate::transport::grpc::GrpcServices;
