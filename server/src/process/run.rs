@@ -49,7 +49,7 @@ use crate::process::failure::Failure;
 use crate::process::priority;
 use crate::process::revision_times;
 use crate::process::signals::Told;
-use crate::process::systemd;
+use crate::process::systemd::{ServiceManager, Stage};
 use crate::process::worker_threads::{Workers, run_alone};
 use crate::transport::connection_limit::{Listener, Places};
 use crate::transport::dialer::Dialer;
@@ -82,13 +82,22 @@ impl Counters {
     }
 }
 
+/// What all lives of a process share.
+#[derive(Clone, Copy)]
+struct Shared<'a> {
+    told: &'a Told,
+    info: &'a ProcessInfo,
+    manager: &'a ServiceManager,
+}
+
 /// Runs a member until a signal or a failure ends it: one life, or several if leaders send their store.
 pub(crate) fn run(config: &Config, told: &Told, info: &ProcessInfo) -> Result<Ended<c_int>, Failure> {
     descriptors::raise_limit();
     times::configure(config.raft.timeouts);
+    let shared = Shared { told, info, manager: &ServiceManager::find().map_err(Failure::Process)? };
     let mut config = config.clone();
     loop {
-        match (run_once(&config, told, info)?, told.by()) {
+        match (run_once(&config, shared)?, told.by()) {
             (Ended::Installing, None) => tracing::info!("starting again"),
             (Ended::Installing, Some(signal)) => return Ok(Ended::Signal(signal)),
             (ended, _) => return Ok(ended),
@@ -100,7 +109,8 @@ pub(crate) fn run(config: &Config, told: &Told, info: &ProcessInfo) -> Result<En
     }
 }
 
-fn run_once(config: &Config, told: &Told, info: &ProcessInfo) -> Result<Ended<c_int>, Failure> {
+fn run_once(config: &Config, shared: Shared<'_>) -> Result<Ended<c_int>, Failure> {
+    let Shared { told, info, manager } = shared;
     let began = Instant::now();
     let runtime = Workers::start().map_err(Failure::Process)?;
     let mut counters = Counters::load(config);
@@ -108,7 +118,9 @@ fn run_once(config: &Config, told: &Told, info: &ProcessInfo) -> Result<Ended<c_
         counters.change(StartCounters::on_listener_failure);
     })?;
     allocator::let_huge_pages(false);
-    let booted = runtime.block_on(start(config, &ports)).map_err(|error| {
+    let asked = runtime.block_on(looked_up(config, &ports));
+    manager.enter(Stage::Starting("loading the store and the log"));
+    let booted = runtime.block_on(start(config, asked)).map_err(|error| {
         counters.change(|journal| journal.on_bootstrap_error(error.reason()));
         info.log.write(&Line::new(Severity::Error, "bootstrap failed").with("error", error.to_string()));
         Failure::Boot(error)
@@ -119,8 +131,9 @@ fn run_once(config: &Config, told: &Told, info: &ProcessInfo) -> Result<Ended<c_
     tell_notices(&booted, &info.log);
     allocator::give_back();
     allocator::let_huge_pages(true);
+    manager.enter(Stage::Starting("waiting for more than half of the voters"));
     let _living = told.living();
-    let (ended, threads) = runtime.block_on(live_on(config, (told, info), booted, ports, (counters, began)))?;
+    let (ended, threads) = runtime.block_on(live_on(config, shared, booted, ports, (counters, began)))?;
     // With the services go the last who could ask for a copy, and with the copier the last who has the store open.
     drop(runtime);
     for thread in threads {
@@ -152,11 +165,10 @@ impl Ports {
     }
 }
 
-/// Looks up what the plan needs, and boots.
-async fn start(config: &Config, ports: &Ports) -> Result<Booted<RealDisk, Lmdb>, BootError> {
+async fn start(config: &Config, asked: StartOptions) -> Result<Booted<RealDisk, Lmdb>, BootError> {
     let start = Start {
         places: config.data.places.clone(),
-        asked: looked_up(config, ports).await,
+        asked,
         machine: machine(),
         segment_bytes: SEGMENT_BYTES,
         raft: raft_config(config),
@@ -216,7 +228,7 @@ fn tell_notices(booted: &Booted<RealDisk, Lmdb>, log: &Log) {
 /// Puts the member together and lives its life. Answers with the threads that are left of it.
 async fn live_on(
     config: &Config,
-    (told, info): (&Told, &ProcessInfo),
+    shared: Shared<'_>,
     booted: Booted<RealDisk, Lmdb>,
     ports: Ports,
     (counters, began): (Counters, Instant),
@@ -246,12 +258,12 @@ async fn live_on(
     let monitors = listeners::serve_monitors(monitors, &parts.member, &metrics, config, &closing_peers.subscribe());
     let mut process = Process {
         config,
-        told,
+        shared,
         counters,
         began,
         metrics,
         threads: Vec::new(),
-        clients: Clients::Bound(clients, info.clone()),
+        clients: Clients::Bound(clients, shared.info.clone()),
         closing_clients: watch::Sender::new(false),
         monitors: Some(monitors),
         peers: Some(peers),
@@ -268,7 +280,7 @@ async fn live_on(
 /// The process around a member.
 struct Process<'a> {
     config: &'a Config,
-    told: &'a Told,
+    shared: Shared<'a>,
     counters: Counters,
     began: Instant,
     metrics: Metrics,
@@ -297,7 +309,9 @@ impl Host<Lmdb> for Process<'_> {
     }
 
     async fn signal(&mut self) -> c_int {
-        self.told.ending().await
+        let signal = self.shared.told.ending().await;
+        self.shared.manager.enter(Stage::Stopping);
+        signal
     }
 
     fn serve(&mut self, member: &ServerContext<Lmdb>) {
@@ -307,6 +321,7 @@ impl Host<Lmdb> for Process<'_> {
             self.clients = Clients::Served(serving);
         }
         self.tell_ready();
+        self.shared.manager.enter(Stage::Serving(member.driver().clone()));
     }
 
     async fn drain(&mut self) {
@@ -352,11 +367,6 @@ impl Process<'_> {
         self.counters.change(|journal| journal.on_ready(seconds));
         self.metrics.ready(seconds);
         tracing::info!(urls = url::join(&self.config.urls.listen_client), "ready to serve client requests");
-        tokio::spawn(async {
-            if let Err(error) = systemd::ready().await {
-                tracing::warn!(%error, "failed to notify systemd for readiness");
-            }
-        });
     }
 }
 

@@ -87,15 +87,47 @@ fn notifying(home: &Home, socket: impl AsRef<OsStr>) -> Member {
     Member::run(command)
 }
 
-/// The first message that the service manager gets of a member.
+/// The message by which the service manager learns that a member serves.
 fn notified(manager: &UnixDatagram, name: &OsStr) -> String {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let _member = notifying(&home, name);
+    heard_until(manager, "READY=1").pop().unwrap()
+}
+
+/// The next messages, up to one that has this in it.
+fn heard_until(manager: &UnixDatagram, last: &str) -> Vec<String> {
     manager.set_read_timeout(Some(PATIENCE)).unwrap();
-    let mut message = [0; 64];
-    let length = manager.recv(&mut message).unwrap_or_else(|error| panic!("{error}\n{}", home.log()));
-    String::from_utf8_lossy(&message[..length]).into_owned()
+    let (mut heard, mut message) = (Vec::<String>::new(), [0; 256]);
+    while !heard.last().is_some_and(|text| text.contains(last)) {
+        let length = manager.recv(&mut message).unwrap_or_else(|error| panic!("no {last} in {heard:?}: {error}"));
+        heard.push(String::from_utf8_lossy(&message[..length]).into_owned());
+        assert!(heard.len() < 500, "no {last} in {heard:?}");
+    }
+    heard
+}
+
+#[test]
+fn the_service_manager_follows_a_member_from_its_start_to_its_end() {
+    let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let port = crate::member::free_port;
+    let mut homes = [0, 1].map(|at| Home::of_cluster(directories[at].path(), &format!("m{at}"), port(), port()));
+    let cluster = homes.each_ref().map(Home::in_cluster).join(",");
+    homes.iter_mut().for_each(|home| home.place(&cluster, "new"));
+    let path = directories[0].path().join("manager");
+    let (manager, mut command) = (UnixDatagram::bind(&path).unwrap(), homes[0].command());
+    command.env("NOTIFY_SOCKET", path).env("WATCHDOG_USEC", "400000");
+    let member = Member::run(command);
+    let alone = heard_until(&manager, "STATUS=waiting for more than half of the voters\nEXTEND_TIMEOUT_USEC=");
+    assert!(!alone.concat().contains("READY"), "{alone:?}");
+    let other = homes[1].spawn();
+    heard_until(&manager, "READY=1");
+    drop(other);
+    for _ in 0..3 {
+        assert!(!heard_until(&manager, "WATCHDOG=1").concat().contains("EXTEND"));
+    }
+    member.signal(nix::sys::signal::Signal::SIGTERM);
+    heard_until(&manager, "STOPPING=1");
 }
 
 #[test]
