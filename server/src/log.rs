@@ -4,6 +4,7 @@
 //! There are two ways in and one way out: [`Log::write`] for what the composition root says itself (it needs severities and lists
 //! that `tracing` does not have), and a `tracing` layer for everybody else.
 
+mod journal;
 mod output;
 mod queue;
 mod recent;

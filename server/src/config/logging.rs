@@ -26,7 +26,10 @@ pub fn check(settings: &Settings) -> Result<(), Invalid> {
         return Err(Invalid::LogOutputs);
     }
     if settings.switch("enable-log-rotation") {
-        let files = outputs.iter().filter(|output| !matches!(output.as_str(), "default" | "stderr" | "stdout")).count();
+        let files = outputs
+            .iter()
+            .filter(|output| !matches!(output.as_str(), "default" | "stderr" | "stdout" | "systemd/journal"))
+            .count();
         if files > 1 || (files == 0 && outputs.len() == 1) {
             return Err(Invalid::LogRotation);
         }
@@ -45,7 +48,7 @@ pub fn check(settings: &Settings) -> Result<(), Invalid> {
 /// Where log lines go, and which.
 ///
 /// # Errors
-/// An output that is not built.
+/// A level or a rotation that is none.
 pub fn build(settings: &Settings, lines: &mut Vec<Line>) -> Result<Logging, Refused> {
     let level = settings.text("log-level");
     let threshold = Severity::parse(level).ok_or_else(|| Invalid::LogLevel(level.to_owned()))?;
@@ -55,12 +58,12 @@ pub fn build(settings: &Settings, lines: &mut Vec<Line>) -> Result<Logging, Refu
         false => None,
     };
     let output = |output: &String| match output.as_str() {
-        "default" | "stderr" => Ok(Output::Stderr),
-        "stdout" => Ok(Output::Stdout),
-        "systemd/journal" => Err(Refused::NotBuilt { what: "systemd/journal in --log-outputs".to_owned() }),
-        path => Ok(Output::File { path: PathBuf::from(path), rotation }),
+        "default" | "stderr" => Output::Stderr,
+        "stdout" => Output::Stdout,
+        "systemd/journal" => Output::Journal,
+        path => Output::File { path: PathBuf::from(path), rotation },
     };
-    let outputs = settings.texts("log-outputs").iter().map(output).collect::<Result<_, _>>()?;
+    let outputs = settings.texts("log-outputs").iter().map(output).collect();
     Ok(Logging { threshold, format, outputs })
 }
 

@@ -206,7 +206,6 @@ fn what_is_not_built_is_refused_by_name_and_taken_at_its_default() {
             "--feature-gates=AllBeta=0,FastLeaseKeepAlive=1",
             "--feature-gates=TxnModeWriteWithSharedBuffer=false is not offered by detcd: no transaction copies a buffer for its reads",
         ),
-        ("--log-outputs=systemd/journal", "systemd/journal in --log-outputs is not built yet in detcd"),
         (
             "--max-request-bytes=66000001",
             "--max-request-bytes is not offered by detcd: members take messages of at most 64 MiB from each other, so it may be 66 MB at most",

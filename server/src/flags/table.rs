@@ -259,7 +259,7 @@ pub const FLAGS: &[Flag] = &[
     built("cors", Origins, "*", Security, "origins, with their ports, whose pages may use HTTP"),
     built("host-whitelist", UniqueTexts, "*", Security, "host names that HTTP requests in the clear may ask for"),
     built("logger", Text, "zap", Logging, "always zap: the shape of the log lines"),
-    built("log-outputs", UniqueTexts, "default", Logging, "stderr, stdout and paths of files, with commas between them"),
+    built("log-outputs", UniqueTexts, "default", Logging, "stderr, stdout, systemd/journal and paths of files, with commas between them"),
     built("log-level", Text, "info", Logging, "debug, info, warn, error, panic or fatal"),
     built("log-format", Text, "json", Logging, "json or console"),
     built("enable-log-rotation", Bool, "false", Logging, "start a new log file from time to time"),

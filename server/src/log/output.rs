@@ -6,6 +6,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
+use super::journal::{self, Journal};
 use super::rotate::{RotatedFile, Rotation};
 
 /// Where lines go.
@@ -15,6 +16,8 @@ pub enum Output {
     Stderr,
     /// Standard output.
     Stdout,
+    /// systemd's journal.
+    Journal,
     /// The end of a file.
     File {
         /// Its path.
@@ -41,6 +44,9 @@ impl OpenFault {
             _ => Path::new("."),
         };
         match self.cause.kind() {
+            _ if self.path == Path::new(journal::SOCKET) => {
+                "systemd/journal needs a journald that runs; without one, name stderr".to_owned()
+            }
             ErrorKind::NotFound => format!("make the directory {directory:?}, or name a file in one that exists"),
             ErrorKind::PermissionDenied => {
                 format!("let this process's user write to {:?} and to {directory:?}", self.path)
@@ -65,6 +71,10 @@ fn open_one(output: &Output) -> Result<Box<dyn Write + Send>, OpenFault> {
     Ok(match output {
         Output::Stderr => Box::new(io::stderr()),
         Output::Stdout => Box::new(io::stdout()),
+        Output::Journal => {
+            let path = PathBuf::from(journal::SOCKET);
+            Box::new(Journal::open(&path).map_err(|cause| OpenFault { path, cause })?)
+        }
         Output::File { path, rotation } => {
             let fault = |cause| OpenFault { path: path.clone(), cause };
             match rotation {

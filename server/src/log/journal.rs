@@ -1,0 +1,72 @@
+//! systemd's journal as an output: each line is an entry, with the priority of its level.
+
+use std::io::{self, Write};
+use std::os::unix::net::UnixDatagram;
+use std::path::{Path, PathBuf};
+
+/// Where journald listens.
+pub(super) const SOCKET: &str = "/run/systemd/journal/socket";
+
+pub(super) struct Journal {
+    /// Not connected, so that it outlasts a restart of journald.
+    socket: UnixDatagram,
+    path: PathBuf,
+}
+
+impl Journal {
+    pub(super) fn open(path: &Path) -> io::Result<Self> {
+        UnixDatagram::unbound()?.connect(path)?;
+        Ok(Self { socket: UnixDatagram::unbound()?, path: path.to_owned() })
+    }
+}
+
+impl Write for Journal {
+    fn write(&mut self, lines: &[u8]) -> io::Result<usize> {
+        for line in String::from_utf8_lossy(lines).lines() {
+            let entry = format!("PRIORITY={}\nSYSLOG_IDENTIFIER=detcd\nMESSAGE={line}\n", priority(line));
+            if self.socket.send_to(entry.as_bytes(), &self.path).is_err() {
+                writeln!(io::stderr(), "{line}")?;
+            }
+        }
+        Ok(lines.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// syslog's number for the level: the first value of a line in JSON, else its second column.
+fn priority(line: &str) -> u8 {
+    match if line.starts_with('{') { line.split('"').nth(3) } else { line.split('\t').nth(1) } {
+        Some("debug") => 7,
+        Some("info") => 6,
+        Some("warn") => 4,
+        Some("error") => 3,
+        _ => 2,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::log::{Format, Line, Log, Severity};
+
+    #[test]
+    fn a_line_is_one_entry_with_the_priority_of_its_level() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("socket");
+        assert!(Journal::open(&path).is_err());
+        let (journald, mut entry) = (UnixDatagram::bind(&path).unwrap(), [0; 512]);
+        for format in [Format::Json, Format::Console] {
+            let log = Log::new(Severity::Debug, format, Box::new(Journal::open(&path).unwrap()));
+            for (severity, priority) in [(Severity::Info, 6), (Severity::Warn, 4), (Severity::Fatal, 2)] {
+                log.write(&Line::new(severity, "text\nPRIORITY=0"));
+                let length = journald.recv(&mut entry).unwrap();
+                let fields: Vec<&str> = str::from_utf8(&entry[..length]).unwrap().lines().collect();
+                assert_eq!((fields[0], fields.len()), (format!("PRIORITY={priority}").as_str(), 3));
+                assert!(fields[2].contains("text\\nPRIORITY=0"), "{fields:?}");
+            }
+        }
+    }
+}
