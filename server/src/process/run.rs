@@ -3,7 +3,8 @@
 //! Ports are bound before the data directory is touched, and clients are served only after the member has published itself: `ready to serve
 //! client requests` and the service manager's readiness mean exactly that.
 
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -129,6 +130,7 @@ fn run_once(config: &Config, shared: Shared<'_>) -> Result<Ended<c_int>, Failure
         counters.change(StartCounters::on_unsupported_arch);
     }
     tell_notices(&booted, &info.log);
+    check_mode(&config.data.places.data_dir);
     allocator::give_back();
     allocator::let_huge_pages(true);
     manager.enter(Stage::Starting("waiting for more than half of the voters"));
@@ -222,6 +224,15 @@ fn tell_notices(booted: &Booted<RealDisk, Lmdb>, log: &Log) {
             Some((name, value)) => line.with(name, value),
             None => line,
         });
+    }
+}
+
+/// Warns, as etcd does, of a data directory that is open to other users.
+fn check_mode(directory: &Path) {
+    let mode = directory.metadata().map_or(0, |found| found.mode() & 0o777);
+    if mode & 0o077 != 0 {
+        let error = format!("directory {directory:?} has the mode {mode:o}, so other users can get into it");
+        tracing::warn!(error, hint = "chmod 700 it", "check file permission");
     }
 }
 

@@ -158,3 +158,14 @@ async fn a_service_manager_that_cannot_be_told_is_a_warning() {
         assert!(member.is_running());
     }
 }
+
+#[tokio::test]
+async fn a_data_directory_that_is_open_to_others_gets_a_warning() {
+    let directory = tempfile::tempdir().unwrap();
+    let home = Home::new(directory.path());
+    drop(home.start().await);
+    assert!(!home.log().contains("check file permission"), "{}", home.log());
+    std::fs::set_permissions(home.data_dir(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    drop(home.start().await);
+    assert!(home.log().contains("has the mode 755"), "{}", home.log());
+}
