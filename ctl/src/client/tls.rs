@@ -5,12 +5,11 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use detcd_server::config::tls::{KeyFiles, PortTls, Protocol};
-use detcd_server::tls::files::{self, Unusable};
-use detcd_server::tls::{crypto, verify::Verifier};
+use detcd_server::config::tls::KeyFiles;
+use detcd_server::tls::client;
+use detcd_server::tls::files::Unusable;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
-use rustls::sign::SingleCertAndKey;
 use tokio_rustls::TlsConnector;
 
 use super::endpoint::{Endpoint, Socket};
@@ -54,17 +53,8 @@ impl Tls {
         if let Some(config) = self.config.get() {
             return Ok(config);
         }
-        let verifier = match self.options.skips_verification {
-            true => Verifier::of_anybody(),
-            false => Verifier::new(&PortTls { trusted: self.options.trusted.clone(), ..PortTls::default() })?.0,
-        };
-        let builder = ClientConfig::builder_with_provider(crypto::provider(&Protocol::default()));
-        let builder = builder.with_safe_default_protocol_versions().expect("each version has ciphers");
-        let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
-        let config = match self.options.identity.as_ref().map(files::identity).transpose()? {
-            Some(own) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own.certified))),
-            None => builder.with_no_client_auth(),
-        };
+        let TlsOptions { identity, trusted, skips_verification, .. } = &self.options;
+        let config = client::config(identity.as_ref(), trusted.as_deref(), *skips_verification)?;
         Ok(self.config.get_or_init(|| config))
     }
 
