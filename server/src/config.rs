@@ -3,10 +3,11 @@
 //! Invariant: a [`Config`] that exists has passed every check that can be made without touching the disk, and has no field that
 //! still means "the default, to be found later". Reading it has no effects: warnings are returned as lines, errors as values.
 //!
-//! Reading order: this file, [`mod@read`] (from sources to a value), [`validate`] (etcd's rules and texts), [`logging`] (those of the log), [`tls`] (those of certificates), [`features`] (feature gates), [`build`] (values into this
+//! Reading order: this file, [`mod@read`] (from sources to a value), [`validate`] (etcd's rules and texts), [`logging`] (those of the log), [`tls`] (those of certificates), [`discovery`], [`features`] (feature gates), [`build`] (values into this
 //! shape, and what is refused because it is not built), [`refused`] (errors and how they end).
 
 pub mod build;
+pub mod discovery;
 pub mod features;
 pub mod fuzz;
 pub mod logging;
@@ -97,6 +98,8 @@ pub struct Urls {
     pub advertise_peer: Vec<Url>,
     /// What clients are told.
     pub advertise_client: Vec<Url>,
+    /// Where the other founders are found, if they were not listed.
+    pub discovery: Option<discovery::Discovery>,
 }
 
 /// How sockets are set up.

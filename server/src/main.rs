@@ -3,6 +3,7 @@
 //! Exit codes: 0 after `--help`, `--version`, or a signal to process 1; 1 when a start is refused or the machine fails; 2 for a command line that
 //! cannot be read. A member that is told to end by a signal ends by that signal, as etcd does.
 
+mod discovery;
 mod gateway;
 mod http;
 mod metrics;

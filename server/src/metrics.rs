@@ -277,6 +277,12 @@ fn add_starts(maker: &Maker<'_>, journal: &StartCounters) {
         .counter("etcd_listener_failure_total", "Starts of this data directory that could not bind a port.")
         .inc_by(journal.listener_failures);
     maker
+        .counter(
+            "etcd_discovery_token_reuse_total",
+            "Starts with a discovery token that had founded its cluster already.",
+        )
+        .inc_by(journal.discovery_token_reuses);
+    maker
         .counter("etcd_unsupported_arch_runs_total", "Starts on an architecture that is not supported.")
         .inc_by(journal.unsupported_arch_runs);
 }

@@ -20,6 +20,8 @@ pub struct StartCounters {
     pub bootstrap_errors: BTreeMap<String, u64>,
     /// `etcd_listener_failure_total`.
     pub listener_failures: u64,
+    /// `etcd_discovery_token_reuse_total`.
+    pub discovery_token_reuses: u64,
     /// `etcd_unsupported_arch_runs_total`.
     pub unsupported_arch_runs: u64,
     /// `etcd_bootstrap_ready_seconds` of the last start that became ready.
@@ -142,7 +144,7 @@ mod tests {
         let text = String::from_utf8(some().encode()).unwrap();
         assert_eq!(
             text,
-            "{\"bootstrap_errors\":{\"fd_limit\":1,\"locked\":2},\"listener_failures\":1,\"unsupported_arch_runs\":1,\"ready_seconds\":0.25}\n"
+            "{\"bootstrap_errors\":{\"fd_limit\":1,\"locked\":2},\"listener_failures\":1,\"discovery_token_reuses\":0,\"unsupported_arch_runs\":1,\"ready_seconds\":0.25}\n"
         );
         assert_eq!(StartCounters::decode(text.as_bytes()), some());
     }

@@ -17,11 +17,11 @@ use detcd_io::store::overlay::OverlayMax;
 use detcd_io::workers::apply::ApplyBudget;
 use detcd_io::workers::compact::CompactionPace;
 
-use super::validate::{DEFAULT_CLUSTER, retention};
+use super::validate::{DEFAULT_CLUSTER, Invalid, retention};
 use super::{
     Browsers, Config, Data, Keepalive, Limits, PeerTimeouts, Raft, Refused, Sockets, Store, Urls, Warnings, Watch,
 };
-use super::{features, logging, tls, tokens};
+use super::{discovery, features, logging, tls, tokens};
 use crate::flags::settings::Settings;
 use crate::flags::table::Support;
 use crate::flags::value::is_default;
@@ -65,6 +65,7 @@ pub fn build(
             listen_metrics: settings.urls("listen-metrics-urls").to_vec(),
             advertise_peer,
             advertise_client: settings.urls("advertise-client-urls").to_vec(),
+            discovery: discovery::build(settings, lines)?,
         },
         sockets: Sockets {
             reuse_port: settings.switch("socket-reuse-port"),
@@ -184,8 +185,15 @@ fn raft(settings: &Settings) -> Raft {
 }
 
 /// The time in a flag; less than nothing is nothing.
-fn duration(settings: &Settings, name: &str) -> Duration {
+pub(super) fn duration(settings: &Settings, name: &str) -> Duration {
     Duration::from_nanos(u64::try_from(settings.nanos(name)).unwrap_or(0))
+}
+
+/// The address of a gRPC server in a flag. `is_secure` counts where it has no scheme.
+pub(super) fn endpoint(flag: &'static str, text: &str, is_secure: bool) -> Result<Url, Invalid> {
+    let text = text.trim().trim_end_matches('/');
+    let (scheme, place) = text.split_once("://").unwrap_or((if is_secure { "https" } else { "http" }, text));
+    Url::parse(&format!("{scheme}://{place}")).map_err(|fault| Invalid::Endpoint(flag, fault.to_string()))
 }
 
 /// If either time is zero, both are gRPC's own, as in etcd, and so is that of clients.

@@ -196,8 +196,6 @@ fn command_lines_are_refused_in_etcds_words() {
 #[test]
 fn what_is_not_built_is_refused_by_name_and_taken_at_its_default() {
     let refused = [
-        ("--discovery-srv=d", "--discovery-srv is not built yet in detcd"),
-        ("--discovery-endpoints=e --discovery-token=t", "--discovery-endpoints is not built yet in detcd"),
         (
             "--feature-gates=FastLeaseKeepAlive=false",
             "--feature-gates=FastLeaseKeepAlive=false is not offered by detcd: a renewal waits for the log only where its lease is not known yet",
@@ -578,7 +576,7 @@ fn refusals_are_reported_the_way_etcd_ends() {
         ["failed to verify flags", "advertise client URLs are not set"]
     );
     assert_eq!(messages("--auth-token=x"), ["discovery failed"]);
-    assert_eq!(messages("--discovery-srv=d"), ["failed to verify flags"]);
+    assert_eq!(messages("--discovery-srv-name=d"), ["failed to verify flags"]);
     let level = report("--log-level=x");
     assert_eq!((level.stderr.as_str(), level.exit_code), ("unrecognized level: \"x\"\n", 2));
     let shadowed = outcome("--name a", "ETCD_NAME=b", "").result.expect_err("refused").report();

@@ -85,6 +85,15 @@ pub enum Invalid {
     /// An empty endpoint.
     #[error("--discovery-endpoints must not contain empty endpoints")]
     DiscoveryEndpoints,
+    /// A name without its domain.
+    #[error("--discovery-srv-name needs the domain in --discovery-srv")]
+    DiscoveryDomain,
+    /// Half a login.
+    #[error("--discovery-user and --discovery-password must both be given, or neither")]
+    DiscoveryLogin,
+    /// Another server's address that is none.
+    #[error("--{0} takes HOST:PORT, http://HOST:PORT or https://HOST:PORT ({1})")]
+    Endpoint(&'static str, String),
     /// A time of zero.
     #[error("--{0} must be >0 (set to 0ms)")]
     Zero(&'static str),

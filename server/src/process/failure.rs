@@ -6,12 +6,15 @@ use detcd_server::corruption::at_start::Inconsistent;
 use detcd_server::life;
 use detcd_server::log::{Line, Severity};
 
+use crate::discovery::DiscoveryError;
 use crate::transport::tls::Unusable;
 
 #[derive(Debug)]
 pub(crate) enum Failure {
     /// It did not start.
     Boot(BootError),
+    /// It did not find its cluster.
+    Discovery(DiscoveryError),
     /// A port could not be bound.
     Listener { network: &'static str, address: String, cause: String },
     /// A certificate, key or list cannot be used.
@@ -39,6 +42,10 @@ impl Failure {
     pub(crate) fn line(&self) -> Line {
         match self {
             Self::Boot(error) => {
+                let line = Line::new(Severity::Fatal, "discovery failed").with("error", error.to_string());
+                with_hint(line, &error.hint())
+            }
+            Self::Discovery(error) => {
                 let line = Line::new(Severity::Fatal, "discovery failed").with("error", error.to_string());
                 with_hint(line, &error.hint())
             }

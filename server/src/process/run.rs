@@ -15,7 +15,7 @@ use detcd_core::raft;
 use detcd_io::boot::execute::{BootError, Booted, Start, boot};
 use detcd_io::boot::inspect::inspect;
 use detcd_io::boot::machine::{Machine, go_arch};
-use detcd_io::boot::options::{Recovery, StartOptions};
+use detcd_io::boot::options::{Recovery, StartOptions, cluster_of_one};
 use detcd_io::boot::plan::{Plan, Planned, StartWarning, plan};
 use detcd_io::boot::refusal::StartRefusal;
 use detcd_io::boot::start_counters::{self, StartCounters};
@@ -32,6 +32,7 @@ use detcd_io::wal::SEGMENT_BYTES;
 use detcd_server::auth::passwords::Lane;
 use detcd_server::compose::{Surroundings, assemble, lease_rules};
 use detcd_server::config::Config;
+use detcd_server::config::discovery::Discovery;
 use detcd_server::context::ServerContext;
 use detcd_server::grpc::diagnostics::ProcessInfo;
 use detcd_server::life::{Ended, Host, live};
@@ -39,6 +40,7 @@ use detcd_server::log::{Line, Log, Severity};
 use nix::libc::c_int;
 use tokio::sync::watch;
 
+use crate::discovery::{DiscoveryError, discover};
 use crate::metrics::{Metrics, Sources};
 use crate::peer::discovery::others;
 use crate::peer::member_client::HttpMemberClient;
@@ -115,11 +117,18 @@ fn run_once(config: &Config, shared: Shared<'_>) -> Result<Ended<c_int>, Failure
     let began = Instant::now();
     let runtime = Workers::start().map_err(Failure::Process)?;
     let mut counters = Counters::load(config);
-    let ports = runtime.block_on(Ports::open(config)).inspect_err(|_| {
+    let mut ports = runtime.block_on(Ports::open(config)).inspect_err(|_| {
         counters.change(StartCounters::on_listener_failure);
     })?;
     allocator::let_huge_pages(false);
-    let asked = runtime.block_on(looked_up(config, &ports));
+    let asked = runtime.block_on(looked_up(config, &mut ports)).map_err(|error| {
+        counters.change(|journal| {
+            journal.on_bootstrap_error(error.reason());
+            journal.discovery_token_reuses =
+                journal.discovery_token_reuses.saturating_add(error.is_token_reuse().into());
+        });
+        Failure::Discovery(error)
+    })?;
     manager.enter(Stage::Starting("loading the store and the log"));
     let booted = runtime.block_on(start(config, asked)).map_err(|error| {
         counters.change(|journal| journal.on_bootstrap_error(error.reason()));
@@ -187,11 +196,24 @@ async fn start(config: &Config, asked: StartOptions) -> Result<Booted<RealDisk, 
 }
 
 /// What was asked, with what has to be looked up for it: addresses, and other members where this one has never run.
-async fn looked_up(config: &Config, ports: &Ports) -> StartOptions {
+async fn looked_up(config: &Config, ports: &mut Ports) -> Result<StartOptions, DiscoveryError> {
     let (mut asked, machine) = (config.asked.clone(), machine());
     let found = inspect(&RealDisk::default(), &config.data.places).await;
     if let Ok(Planned { plan: Plan::Restart(_) | Plan::Import(_), .. }) = plan(&found, &asked, &machine) {
-        return asked;
+        return Ok(asked);
+    }
+    if let Some(discovery) = &config.urls.discovery {
+        // A member that cannot start even alone must not take a founder's place.
+        asked.initial_cluster = cluster_of_one(&asked.name, &asked.advertise_peer_urls);
+        if !matches!(plan(&found, &asked, &machine), Ok(_) | Err(StartRefusal::NobodyToJoin)) {
+            return Ok(asked);
+        }
+        ports.starting.never_ran();
+        discover(discovery, &mut asked).await?;
+        // Whoever forges a record has a public certificate for some host, but none for the domain.
+        if let (Discovery::Dns { domain, .. }, None) = (discovery, &config.sockets.tls.peer.trusted) {
+            ports.dialer.expect_domain(domain);
+        }
     }
     asked.resolved = Names::default().find_all(asked.to_resolve(), NAMES_WITHIN).await;
     // What is refused whatever others say needs nobody to be asked.
@@ -200,7 +222,10 @@ async fn looked_up(config: &Config, ports: &Ports) -> StartOptions {
         ports.starting.never_ran();
         asked.others = others(&asked, &ports.dialer).await;
     }
-    asked
+    match (&config.urls.discovery, plan(&found, &asked, &machine)) {
+        (Some(Discovery::Service(_)), Err(StartRefusal::AlreadyBootstrapped { .. })) => Err(DiscoveryError::TokenUsed),
+        _ => Ok(asked),
+    }
 }
 
 fn machine() -> Machine {

@@ -83,6 +83,21 @@ impl Home {
         self.args = vec![format!("--initial-cluster-state={state}")];
     }
 
+    /// From now on the member is started without a list of founders, and with these arguments.
+    pub(crate) fn discover(&mut self, args: &[&str]) {
+        self.place("", "new");
+        self.add(args);
+    }
+
+    /// Waits until the log has this.
+    pub(crate) async fn logs(&self, text: &str) {
+        let began = Instant::now();
+        while !self.log().contains(text) {
+            assert!(began.elapsed() < PATIENCE, "no {text:?} in\n{}", self.log());
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+
     /// From now on the member is started to go on alone.
     pub(crate) fn force(&mut self) {
         self.args.push("--force-new-cluster".to_owned());

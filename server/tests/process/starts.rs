@@ -110,7 +110,7 @@ fn heard_until(manager: &UnixDatagram, last: &str) -> Vec<String> {
 #[test]
 fn the_service_manager_follows_a_member_from_its_start_to_its_end() {
     let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let port = crate::member::free_port;
+    let port = free_port;
     let mut homes = [0, 1].map(|at| Home::of_cluster(directories[at].path(), &format!("m{at}"), port(), port()));
     let cluster = homes.each_ref().map(Home::in_cluster).join(",");
     homes.iter_mut().for_each(|home| home.place(&cluster, "new"));

@@ -21,6 +21,7 @@ var Own = []string{
 	"etcd_bootstrap_ready_seconds",
 	"etcd_disk_unsafe_no_fsync",
 	"etcd_bootstrap_errors_total",
+	"etcd_discovery_token_reuse_total",
 	"etcd_disk_unsafe_no_fsync",
 	"etcd_listener_failure_total",
 	"etcd_network_connections_delayed_total",

@@ -1,0 +1,126 @@
+//! What the `--discovery-…` flags ask for: where a member that has never run finds the other founders.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use detcd_io::boot::url::Url;
+
+use super::build::{duration, endpoint};
+use super::tls::KeyFiles;
+use super::validate::{DEFAULT_CLUSTER, Invalid};
+use crate::flags::settings::Settings;
+use crate::log::{Line, Severity};
+
+/// What takes the place of `--initial-cluster`.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub enum Discovery {
+    /// SRV records.
+    Dns {
+        /// Whose.
+        domain: String,
+        /// Tells several clusters of the domain apart; may be empty.
+        suffix: String,
+    },
+    /// Keys in another cluster.
+    Service(Box<Service>),
+}
+
+/// Another cluster, at which founders register.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Service {
+    /// Its members.
+    pub endpoints: Vec<Url>,
+    /// Names the cluster that is founded.
+    pub token: String,
+    /// How long it may take.
+    pub timeouts: Timeouts,
+    /// What it is shown.
+    pub identity: Option<KeyFiles>,
+    /// Who signs its certificates; `None`: those whom the system trusts.
+    pub trusted: Option<PathBuf>,
+    /// Whether any certificate will do.
+    pub skips_verification: bool,
+    /// As whom it is asked.
+    pub login: Option<Login>,
+}
+
+/// Of the talk with a discovery service; `None` for no limit, or no pings.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct Timeouts {
+    /// For a connection.
+    pub dial: Option<Duration>,
+    /// For an answer.
+    pub request: Option<Duration>,
+    /// The silence before a ping.
+    pub keepalive_time: Option<Duration>,
+    /// For the answer to a ping.
+    pub keepalive_timeout: Option<Duration>,
+}
+
+/// A user of a discovery service.
+#[derive(Clone, Eq, PartialEq)]
+pub struct Login {
+    /// The name.
+    pub name: String,
+    /// The password.
+    pub password: String,
+}
+
+impl fmt::Debug for Login {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_struct("Login").field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+pub(super) fn build(settings: &Settings, lines: &mut Vec<Line>) -> Result<Option<Discovery>, Invalid> {
+    let [domain, suffix] = ["discovery-srv", "discovery-srv-name"].map(|flag| settings.text(flag).trim().to_owned());
+    if !domain.is_empty() {
+        return Ok(Some(Discovery::Dns { domain, suffix }));
+    }
+    let has_service = !settings.texts("discovery-endpoints").is_empty();
+    if !suffix.is_empty() {
+        // Each of the members would found a cluster of its own.
+        if !has_service && settings.text("initial-cluster") == DEFAULT_CLUSTER {
+            return Err(Invalid::DiscoveryDomain);
+        }
+        lines.push(Line::new(Severity::Warn, "--discovery-srv-name has no effect without --discovery-srv"));
+    }
+    has_service.then(|| Ok(Discovery::Service(Box::new(service(settings)?)))).transpose()
+}
+
+fn service(settings: &Settings) -> Result<Service, Invalid> {
+    let given = |flag| Some(settings.text(flag)).filter(|text| !text.is_empty());
+    let time = |flag| Some(duration(settings, flag)).filter(|time| !time.is_zero());
+    let identity = match (given("discovery-cert"), given("discovery-key")) {
+        (Some(certificate), Some(key)) => Some(KeyFiles { certificate: certificate.into(), key: key.into() }),
+        (None, None) => None,
+        _ => return Err(Invalid::HalfPair { certificate: "discovery-cert", key: "discovery-key" }),
+    };
+    let login = match (given("discovery-user"), given("discovery-password")) {
+        (Some(name), Some(password)) => Some((name, password)),
+        (None, None) => None,
+        _ => return Err(Invalid::DiscoveryLogin),
+    };
+    let trusted = given("discovery-cacert").map(PathBuf::from);
+    let skips_verification = settings.switch("discovery-insecure-skip-tls-verify");
+    let is_secure = identity.is_some()
+        || trusted.is_some()
+        || skips_verification
+        || !settings.switch("discovery-insecure-transport");
+    let endpoints = settings.texts("discovery-endpoints").iter();
+    Ok(Service {
+        endpoints: endpoints.map(|text| endpoint("discovery-endpoints", text, is_secure)).collect::<Result<_, _>>()?,
+        token: settings.text("discovery-token").to_owned(),
+        timeouts: Timeouts {
+            dial: time("discovery-dial-timeout"),
+            request: time("discovery-request-timeout"),
+            keepalive_time: time("discovery-keepalive-time"),
+            keepalive_timeout: time("discovery-keepalive-timeout"),
+        },
+        identity,
+        trusted,
+        skips_verification,
+        login: login.map(|(name, password)| Login { name: name.to_owned(), password: password.to_owned() }),
+    })
+}

@@ -1,0 +1,95 @@
+//! Founders from the SRV records of a domain.
+//!
+//! Invariant: every record is a founder, whether its host can be found yet or not. The cluster's id comes from the whole list, so members that left some out would found different clusters.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use detcd_io::boot::options::StartOptions;
+use detcd_io::boot::url::{self, Url};
+use domain::base::{Name, Rtype};
+use domain::rdata::Srv;
+use domain::resolv::StubResolver;
+use futures_util::future::{join, join_all};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::DiscoveryError;
+use crate::transport::resolver::Names;
+
+/// How long records and names may take to appear, and the time between two looks.
+const PATIENCE: Duration = Duration::from_secs(30);
+const PAUSE: Duration = Duration::from_secs(1);
+/// For one answer. The second name server is asked after five seconds.
+const LOOKUP: Duration = Duration::from_secs(12);
+
+/// The scheme of some members, and the name of their records.
+type RecordSet = (&'static str, Name<Vec<u8>>);
+
+/// As `--initial-cluster` would have them.
+pub(super) async fn founders(domain: &str, suffix: &str, asked: &StartOptions) -> Result<String, DiscoveryError> {
+    let dash = if suffix.is_empty() { "" } else { "-" };
+    let name = |service| {
+        Name::vec_from_str(&format!("{service}{dash}{suffix}._tcp.{domain}"))
+            .map_err(|error| DiscoveryError::BadDomain(error.to_string()))
+    };
+    let sets = [("https", name("_etcd-server-ssl")?), ("http", name("_etcd-server")?)];
+    let (names, end) = (Names::default(), Instant::now() + PATIENCE);
+    loop {
+        match async { named(&listed(&sets).await?, asked, &names).await }.await {
+            Err(error) if Instant::now() < end => tracing::warn!(%error, hint = error.hint(), "waiting for DNS"),
+            found => return found,
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+/// One of the sets is enough, as for etcd: name servers answer in many ways for the one that is not there.
+async fn listed(sets: &[RecordSet]) -> Result<Vec<Url>, DiscoveryError> {
+    let (mut urls, mut causes) = (BTreeSet::new(), Vec::new());
+    for ((_, name), found) in sets.iter().zip(join_all(sets.iter().map(records)).await) {
+        match found {
+            Ok(found) => urls.extend(found),
+            Err(cause) => causes.push(format!("{name}: {cause}")),
+        }
+    }
+    if urls.is_empty() { Err(DiscoveryError::NoRecords(causes.join("; "))) } else { Ok(Vec::from_iter(urls)) }
+}
+
+async fn records((scheme, name): &RecordSet) -> Result<Vec<Url>, Box<dyn std::error::Error>> {
+    let answer = timeout(LOOKUP, StubResolver::new().query((name, Rtype::SRV))).await.map_err(|_| "no answer")??;
+    let mut urls = Vec::new();
+    for record in answer.answer()?.limit_to::<Srv<_>>() {
+        let record = record?.into_data();
+        // The root says that there is no such service.
+        if !record.target().is_root() {
+            urls.push(Url::parse(&format!("{scheme}://{}:{}", record.target(), record.port()))?);
+        }
+    }
+    if urls.is_empty() { Err("no records".into()) } else { Ok(urls) }
+}
+
+/// Gives this member's URLs its name. The others have numbers until they tell theirs, as in etcd.
+async fn named(listed: &[Url], asked: &StartOptions, names: &Names) -> Result<String, DiscoveryError> {
+    let mut own = Vec::new();
+    for advertised in &asked.advertise_peer_urls {
+        own.push(find(advertised, listed, names).await.ok_or_else(|| DiscoveryError::NotListed {
+            name: asked.name.clone(),
+            listed: url::join(listed),
+            advertised: advertised.to_string(),
+        })?);
+    }
+    let numbers = (0_usize..).map(|number| number.to_string()).filter(|number| *number != asked.name);
+    let founder = |(url, number)| format!("{}={url}", if own.contains(&url) { &asked.name } else { &number });
+    Ok(listed.iter().zip(numbers).map(founder).collect::<Vec<_>>().join(","))
+}
+
+/// The listed URL that is the same text, or else the same place.
+async fn find<'a>(advertised: &Url, listed: &'a [Url], names: &Names) -> Option<&'a Url> {
+    if let Some(same) = listed.iter().find(|url| *url == advertised) {
+        return Some(same);
+    }
+    let addresses = async |url: &Url| names.find(url.authority(), LOOKUP).await.unwrap_or_default();
+    let (own, all) = join(addresses(advertised), join_all(listed.iter().map(addresses))).await;
+    let mut alike = listed.iter().zip(all).filter(|(url, _)| url.scheme() == advertised.scheme());
+    alike.find(|(_, found)| found.iter().any(|address| own.contains(address))).map(|(url, _)| url)
+}
