@@ -12,6 +12,7 @@ use detcd_core::reply::{Rejected, Reply};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 
+use crate::clock::Instant;
 use crate::gauges::Gauges;
 use crate::store::compaction::Pin;
 
@@ -56,7 +57,7 @@ pub enum Request {
     /// Tell when everything that was committed at this moment is applied here (Raft thesis, section 6.4).
     Read {
         /// The way back.
-        answer: oneshot::Sender<Result<(), ProposeError>>,
+        answer: oneshot::Sender<Result<ReadTimes, ProposeError>>,
     },
 }
 
@@ -82,6 +83,34 @@ pub struct Applied {
     pub term: Term,
     /// Keeps the rows that the reply names, if it names any.
     pub pin: Option<Pin>,
+    /// How it came along, if it was proposed here.
+    pub times: Option<ProposalTimes>,
+}
+
+/// When a proposal had which part of its way behind it. Parts that go on side by side may end in another order.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct ProposalTimes {
+    /// The driver took it from its queue.
+    pub taken: Instant,
+    /// It was in this member's log: at a follower, back from the leader.
+    pub appended: Instant,
+    /// It was on this member's disk.
+    pub synced: Instant,
+    /// A majority had it.
+    pub committed: Instant,
+    /// The store had room for its rows.
+    pub admitted: Instant,
+    /// It was applied.
+    pub applied: Instant,
+}
+
+/// The same of a linearizable read.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct ReadTimes {
+    /// The driver took it from its queue.
+    pub taken: Instant,
+    /// The leader had told where to read.
+    pub confirmed: Instant,
 }
 
 /// Why there is no answer from the log.
@@ -197,7 +226,7 @@ impl DriverHandle {
     ///
     /// # Errors
     /// [`ProposeError`].
-    pub async fn read_barrier(&self, when_full: WhenFull) -> Result<(), ProposeError> {
+    pub async fn read_barrier(&self, when_full: WhenFull) -> Result<ReadTimes, ProposeError> {
         let (answer, answered) = oneshot::channel();
         self.ask(Request::Read { answer }, when_full).await?;
         answered.await.unwrap_or(Err(ProposeError::Stopped))
@@ -238,7 +267,7 @@ impl DriverHandle {
     ///
     /// # Errors
     /// [`ProposeError`].
-    pub async fn read_barrier_urgently(&self) -> Result<(), ProposeError> {
+    pub async fn read_barrier_urgently(&self) -> Result<ReadTimes, ProposeError> {
         let (answer, answered) = oneshot::channel();
         self.urgent.send(Request::Read { answer }).await.map_err(|_| ProposeError::Stopped)?;
         answered.await.unwrap_or(Err(ProposeError::Stopped))

@@ -36,6 +36,7 @@ use crate::corruption::found::Found;
 use crate::overload;
 use crate::respond::reply_budget::ReplyBudget;
 use crate::status::{self, Refused};
+use crate::timeline::Phase;
 use crate::watch::handle::FanoutHandle;
 
 /// The version of etcd that this server is, to everybody who asks.
@@ -413,7 +414,11 @@ impl<B: Backend> ServerContext<B> {
         let leaderless = AtomicBool::new(false);
         let is_urgent = field == Field::LeaseRevoke && self.inner.limits.revokes_first;
         let proposing = self.propose_to_leader((ticket, &payload), is_urgent, caller.when_full, &leaderless);
+        caller.enter(Phase::Unanswered);
         let answer = self.wait_for_answer(proposing, &leaderless).await?;
+        if let (Some(timeline), Some(times)) = (&caller.timeline, answer.times) {
+            timeline.on_applied(times);
+        }
         if let Err(why) = answer.reply {
             self.on_rejected(caller, &payload, why);
         }
@@ -520,6 +525,7 @@ impl<B: Backend> ServerContext<B> {
     /// # Errors
     /// No leader within the request timeout, or it changed meanwhile.
     pub async fn read_barrier(&self, caller: &Caller) -> Result<(), Status> {
+        caller.enter(Phase::Unanswered);
         let asking = async {
             loop {
                 match overload::retry(caller.when_full, || self.inner.driver.read_barrier(caller.when_full)).await {
@@ -529,7 +535,12 @@ impl<B: Backend> ServerContext<B> {
             }
         };
         let result = match tokio::time::timeout(self.inner.limits.timeout, asking).await {
-            Ok(Ok(())) => Ok(()),
+            Ok(Ok(times)) => {
+                if let Some(timeline) = &caller.timeline {
+                    timeline.on_readable(times);
+                }
+                Ok(())
+            }
             Ok(Err(why)) => Err(status::status(status::unanswered(why))),
             Err(_) => {
                 self.driver().gauges().counted().slow_reads.fetch_add(1, Ordering::Relaxed);

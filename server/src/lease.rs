@@ -102,7 +102,7 @@ impl<B: Backend> ServerContext<B> {
             Renewal::Renewed { ttl } => return Ok(Some(ttl)),
             // It may have been granted through a member that applies faster than this one.
             Renewal::Missing => match self.driver().read_barrier_urgently().await {
-                Ok(()) => {}
+                Ok(_) => {}
                 Err(ProposeError::Stopped) => return Err(Refused::Stopped.into()),
                 Err(_) => return Ok(None),
             },
@@ -246,9 +246,9 @@ impl<B: Backend> ServerContext<B> {
     async fn prove_leadership(&self, term: Term) -> Result<(), Status> {
         let at = self.store().lease_time();
         match self.driver().read_barrier_urgently().await {
-            Ok(()) if self.driver().gauges().leading() == Some(term) => self.store().on_leadership_proved(term, at),
+            Ok(_) if self.driver().gauges().leading() == Some(term) => self.store().on_leadership_proved(term, at),
             Err(ProposeError::Stopped) => return Err(Refused::Stopped.into()),
-            Ok(()) | Err(_) => tokio::time::sleep(POLL).await,
+            Ok(_) | Err(_) => tokio::time::sleep(POLL).await,
         }
         Ok(())
     }

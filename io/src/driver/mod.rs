@@ -7,6 +7,7 @@
 //! the caller's answer.
 
 mod durability;
+mod milestones;
 mod observer;
 mod peers;
 mod pending_requests;
@@ -234,6 +235,7 @@ impl<B: Backend> Driver<B> {
             if self.line.has_left(self.raft.leader()) {
                 self.line.follow(&self.durable.store.membership(), None);
             }
+            self.callers.milestones.note(&self.raft, self.applier.applied(), self.durable.has_room_to_apply(), now);
             now = self.apply()?.unwrap_or(now);
             // A question may just have been answered, and the next one is due.
             self.ask_for_reads();
@@ -292,12 +294,12 @@ impl<B: Backend> Driver<B> {
     fn take_asks(&mut self, mut urgent: Option<Request>, now: Instant) {
         for _ in 0..limits::URGENT_ASKS_MAX {
             let Some(ask) = urgent.take().or_else(|| self.queues.next_urgent()) else { break };
-            self.take(ask, limits::UNAPPLIED_URGENT_MAX);
+            self.take(ask, limits::UNAPPLIED_URGENT_MAX, now);
         }
         if self.durable.takes_proposals() {
             for _ in 0..limits::ASKS_PER_TURN {
                 let Some(ask) = self.durable.first_ask.take().or_else(|| self.queues.next_ask()) else { break };
-                self.take(ask, limits::UNAPPLIED_MAX);
+                self.take(ask, limits::UNAPPLIED_MAX, now);
             }
         }
         self.callers.give_up_overdue(now);
@@ -316,18 +318,18 @@ impl<B: Backend> Driver<B> {
         }
     }
 
-    fn take(&mut self, ask: Request, unapplied_max: u64) {
+    fn take(&mut self, ask: Request, unapplied_max: u64, now: Instant) {
         match ask {
             Request::Propose { ticket, kind, payload, only_in, answer } => {
                 if let Some(why) = self.refusal(unapplied_max) {
                     let _ = answer.send(Err(why));
                     return;
                 }
-                self.callers.add_proposal(ticket, answer);
+                self.callers.add_proposal(ticket, answer, now);
                 count(&self.handle.gauges().counted().proposals);
                 self.step(Input::Proposed { ticket, kind, payload, only_in });
             }
-            Request::Read { answer } => self.callers.add_read(answer),
+            Request::Read { answer } => self.callers.add_read(answer, now),
             Request::Progress { of, answer } => drop(answer.send(self.progress(of))),
             Request::Transfer { to } => self.step(Input::TransferAsked { to }),
             Request::AdvanceElection { ticks } => self.advance_election(ticks),
@@ -405,7 +407,7 @@ impl<B: Backend> Driver<B> {
                 Effect::Arm { timer, within } => self.timers.arm(timer, within, now),
                 Effect::Apply { entries } => self.applier.push(entries),
                 Effect::ReadReady { ticket, index } => {
-                    if !self.callers.read_at(ticket, index) {
+                    if !self.callers.read_at(ticket, index, now) {
                         count(&self.handle.gauges().counted().slow_reads);
                     }
                 }
@@ -484,7 +486,7 @@ impl<B: Backend> Driver<B> {
             let applied = self.durable.store.applied();
             self.handle.gauges().tell_applied(applied.index, applied.term);
             for (ticket, answer) in self.harvest.answers.drain(..) {
-                self.callers.answer(ticket, answer);
+                self.callers.answer(ticket, answer, now);
             }
         }
         if self.durable.may_read() {

@@ -8,15 +8,18 @@ use std::time::Duration;
 use detcd_core::ids::{Index, Ticket};
 use tokio::sync::oneshot;
 
+use super::milestones::Milestones;
 use crate::clock::Instant;
-use crate::handle::{Applied, ProposeError};
+use crate::handle::{Applied, ProposeError, ReadTimes};
 use crate::limits::{READ_QUESTIONS_MAX, READS_GATHERED_MAX};
 
 /// How long a question to the leader may stay without an answer, as in etcd.
 const READ_PATIENCE: Duration = Duration::from_millis(500);
 
-type ProposalCaller = oneshot::Sender<Result<Applied, ProposeError>>;
-pub(super) type ReadCaller = oneshot::Sender<Result<(), ProposeError>>;
+type Answer<T> = oneshot::Sender<Result<T, ProposeError>>;
+/// The way back, and when the driver took the request.
+type ProposalCaller = (Answer<Applied>, Instant);
+type ReadCaller = (Answer<ReadTimes>, Instant);
 
 /// Everyone who waits.
 #[derive(Debug, Default)]
@@ -25,7 +28,9 @@ pub(super) struct PendingRequests {
     /// Reads that wait until a question may be asked for them.
     gathered: Vec<ReadCaller>,
     asked: BTreeMap<Ticket, Asked>,
-    ready: VecDeque<(Index, Vec<ReadCaller>)>,
+    /// With the time of their confirmation.
+    ready: VecDeque<(Index, Instant, Vec<ReadCaller>)>,
+    pub(super) milestones: Milestones,
 }
 
 /// Reads that share one question, and when it is asked once more.
@@ -41,14 +46,14 @@ impl PendingRequests {
         self.proposals.len()
     }
 
-    pub(super) fn add_proposal(&mut self, ticket: Ticket, caller: ProposalCaller) {
-        self.proposals.insert(ticket, caller);
+    pub(super) fn add_proposal(&mut self, ticket: Ticket, caller: Answer<Applied>, now: Instant) {
+        self.proposals.insert(ticket, (caller, now));
     }
 
     /// A read waits for the next question.
-    pub(super) fn add_read(&mut self, caller: ReadCaller) {
+    pub(super) fn add_read(&mut self, caller: Answer<ReadTimes>, now: Instant) {
         if self.gathered.len() < READS_GATHERED_MAX {
-            self.gathered.push(caller);
+            self.gathered.push((caller, now));
         } else {
             let _ = caller.send(Err(ProposeError::TooManyRequests));
         }
@@ -77,12 +82,13 @@ impl PendingRequests {
             return;
         }
         let overdue = self.asked.extract_if(.., |_, asked| asked.due <= now);
-        self.gathered.extend(overdue.flat_map(|(_, asked)| asked.callers).filter(|caller| !caller.is_closed()));
+        self.gathered.extend(overdue.flat_map(|(_, asked)| asked.callers).filter(|(caller, _)| !caller.is_closed()));
     }
 
     /// The proposal of `ticket` was applied. A ticket of another member's client is nobody's here.
-    pub(super) fn answer(&mut self, ticket: Ticket, answer: Applied) {
-        if let Some(caller) = self.proposals.remove(&ticket) {
+    pub(super) fn answer(&mut self, ticket: Ticket, mut answer: Applied, now: Instant) {
+        if let Some((caller, taken)) = self.proposals.remove(&ticket) {
+            answer.times = Some(self.milestones.times(answer.index, taken, now));
             // A caller that stopped waiting needs no answer.
             let _ = caller.send(Ok(answer));
         }
@@ -90,28 +96,28 @@ impl PendingRequests {
 
     /// The engine refused `ticket`, be it a proposal or a read.
     pub(super) fn refuse(&mut self, ticket: Ticket, why: ProposeError) {
-        if let Some(caller) = self.proposals.remove(&ticket) {
+        if let Some((caller, _)) = self.proposals.remove(&ticket) {
             let _ = caller.send(Err(why));
         }
-        for caller in self.asked.remove(&ticket).into_iter().flat_map(|asked| asked.callers) {
+        for (caller, _) in self.asked.remove(&ticket).into_iter().flat_map(|asked| asked.callers) {
             let _ = caller.send(Err(why));
         }
     }
 
     /// The reads of `ticket` may look once `index` is applied. Answers whether the question was still open.
-    pub(super) fn read_at(&mut self, ticket: Ticket, index: Index) -> bool {
+    pub(super) fn read_at(&mut self, ticket: Ticket, index: Index, now: Instant) -> bool {
         let Some(Asked { callers, .. }) = self.asked.remove(&ticket) else { return false };
-        self.ready.push_back((index, callers));
+        self.ready.push_back((index, now, callers));
         true
     }
 
     /// Everything up to `applied` may be read now.
     pub(super) fn release(&mut self, applied: Index) {
-        self.ready.retain_mut(|(index, callers)| {
+        self.ready.retain_mut(|(index, confirmed, callers)| {
             let may_read = *index <= applied;
             if may_read {
-                for caller in callers.drain(..) {
-                    let _ = caller.send(Ok(()));
+                for (caller, taken) in callers.drain(..) {
+                    let _ = caller.send(Ok(ReadTimes { taken, confirmed: *confirmed }));
                 }
             }
             !may_read
@@ -120,6 +126,6 @@ impl PendingRequests {
 
     /// Forgets proposals whose caller gave up, so that their number stays bounded by those that wait.
     pub(super) fn sweep(&mut self) {
-        self.proposals.retain(|_, caller| !caller.is_closed());
+        self.proposals.retain(|_, (caller, _)| !caller.is_closed());
     }
 }

@@ -207,7 +207,7 @@ impl<B: Backend> Applier<B> {
         self.applied = current.index;
         let revision = self.store.current();
         let Current { index, term, ticket, .. } = *current;
-        harvest.answers.push((ticket, Applied { reply: outcome.reply, revision, index, term, pin }));
+        harvest.answers.push((ticket, Applied { reply: outcome.reply, revision, index, term, pin, times: None }));
     }
 }
 

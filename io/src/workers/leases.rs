@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 
 use crate::clock::Instant;
 use crate::codec::entry::{self, Field};
-use crate::handle::{Applied, DriverHandle, ProposeError, Request};
+use crate::handle::{Applied, DriverHandle, ProposeError, ReadTimes, Request};
 use crate::limits;
 use crate::mutants::mutated;
 use crate::store::Store;
@@ -43,7 +43,7 @@ struct Proof {
     /// When it was asked, by the lessor's time.
     at: u64,
     until: Instant,
-    answer: oneshot::Receiver<Result<(), ProposeError>>,
+    answer: oneshot::Receiver<Result<ReadTimes, ProposeError>>,
 }
 
 /// A proposal under way.
@@ -94,7 +94,7 @@ impl<B: Backend> LessorTask<B> {
     fn take_proof(&mut self) {
         let Some(proof) = &mut self.proof else { return };
         match proof.answer.try_recv() {
-            Ok(Ok(())) => {
+            Ok(Ok(_)) => {
                 // Answered by the leader of a term; that this member still leads in it says that it was the one.
                 if self.driver.gauges().leading() == Some(proof.term) {
                     self.store.on_leadership_proved(proof.term, proof.at);
@@ -277,6 +277,10 @@ mod tests {
 
     /// A leader that was voted out revokes nothing in a later term, which may have renewed the lease (etcd issue 15247). The simulator cannot see
     /// this: there nothing comes between what the lessor asks for and the driver that takes it.
+    fn just_now() -> ReadTimes {
+        ReadTimes { taken: Instant::now(), confirmed: Instant::now() }
+    }
+
     #[tokio::test(start_paused = true)]
     async fn revocations_and_checkpoints_hold_in_their_term_alone() {
         let rules = LeaseSettings::new(Duration::from_millis(100), 10);
@@ -294,7 +298,7 @@ mod tests {
         let (mut revoked, mut remembered) = (0, 0);
         while revoked == 0 || remembered == 0 {
             match asked.recv().await.unwrap() {
-                Request::Read { answer } => answer.send(Ok(())).unwrap(),
+                Request::Read { answer } => answer.send(Ok(just_now())).unwrap(),
                 Request::Propose { payload, only_in, .. } => {
                     assert_eq!(only_in, Some(TERM));
                     match entry::decode(payload).unwrap().command {
@@ -329,7 +333,7 @@ mod tests {
         let begin = Instant::now();
         gauges.elect(TERM);
         let Request::Read { answer } = next(&mut asked).await else { panic!("it proves that it leads") };
-        answer.send(Ok(())).unwrap();
+        answer.send(Ok(just_now())).unwrap();
         assert!(begin.elapsed() < Duration::from_secs(1), "elected {:?} ago", begin.elapsed());
         assert!(tokio::time::timeout(hour, asked.recv()).await.is_err(), "it has nothing to keep");
 
@@ -338,7 +342,7 @@ mod tests {
         store.absorb(vec![granted], &[], Index(1), TERM);
         let only_in = loop {
             match next(&mut asked).await {
-                Request::Read { answer } => answer.send(Ok(())).unwrap(),
+                Request::Read { answer } => answer.send(Ok(just_now())).unwrap(),
                 Request::Propose { only_in, .. } => break only_in,
                 other => panic!("a lessor does not ask for {other:?}"),
             }

@@ -18,7 +18,7 @@ use detcd_core::ids::Index;
 use detcd_core::mvcc::View as _;
 use detcd_core::reply::Rejected;
 use detcd_core::watch::Create;
-use detcd_io::clock::wall_millis;
+use detcd_io::clock::{Instant, wall_millis};
 use detcd_io::codec::entry;
 use detcd_io::handle::WhenFull;
 use detcd_io::store::backend::Backend;
@@ -29,6 +29,7 @@ use crate::certificate::ClientCertificate;
 use crate::context::ServerContext;
 use crate::overload::BusyConnection;
 use crate::status;
+use crate::timeline::{Phase, Timeline};
 
 /// Where clients and gateways put their token.
 const TOKEN_KEYS: [&str; 2] = ["token", "authorization"];
@@ -42,6 +43,8 @@ pub struct Caller {
     request: &'static str,
     /// Whether the request may wait while the member has too many.
     pub(crate) when_full: WhenFull,
+    /// Of the request, if it came by a socket.
+    pub(crate) timeline: Option<Timeline>,
 }
 
 #[derive(Clone, Debug)]
@@ -61,7 +64,7 @@ enum Who {
 
 impl Caller {
     /// What a member does by itself, or for another member.
-    pub const MEMBER: Self = Self { who: Who::Member, request: "", when_full: WhenFull::Wait };
+    pub const MEMBER: Self = Self { who: Who::Member, request: "", when_full: WhenFull::Wait, timeline: None };
 
     /// Whoever sent this request. A token counts more than a certificate, also a wrong one.
     pub(crate) fn of<T>(request: &Request<T>) -> Self {
@@ -73,13 +76,20 @@ impl Caller {
         let certified = certificate.map(|certificate| Arc::clone(&certificate.common_name));
         let who = Who::Client { token: token.map(|token| text(token.as_bytes())), certified };
         let when_full = request.extensions().get::<BusyConnection>().map_or(WhenFull::Wait, |_| WhenFull::Refuse);
-        Self { who, request: refusals::path::<T>(), when_full }
+        Self { who, request: refusals::path::<T>(), when_full, timeline: request.extensions().get().cloned() }
     }
 
     /// Whoever sent this token, if any, with a `T`.
     pub fn with_token<T>(token: Option<&[u8]>) -> Self {
         let who = Who::Client { token: token.map(text), certified: None };
-        Self { who, request: refusals::path::<T>(), when_full: WhenFull::Wait }
+        Self { who, request: refusals::path::<T>(), when_full: WhenFull::Wait, timeline: None }
+    }
+
+    /// The request is in this phase from now on.
+    pub(crate) fn enter(&self, phase: Phase) {
+        if let Some(timeline) = &self.timeline {
+            timeline.enter(phase, Instant::now());
+        }
     }
 
     /// The token, for another member that has to check it, too.
@@ -171,7 +181,7 @@ impl<B: Backend> ServerContext<B> {
             Ok(info) if !info.username.is_empty() => Who::User(info.username),
             _ => caller.who.clone(),
         };
-        Caller { who, ..*caller }
+        Caller { who, ..caller.clone() }
     }
 
     /// Whose simple token this is. It holds for users and roles as they are now.

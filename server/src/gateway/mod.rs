@@ -12,6 +12,7 @@ mod routes;
 mod status;
 mod websocket;
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::Router;
@@ -82,6 +83,9 @@ impl Gateway {
         *request.uri_mut() = method.path.parse().expect("a path");
         *request.version_mut() = Version::HTTP_2;
         *request.headers_mut() = headers;
+        if let Some(from) = head.extensions.get::<SocketAddr>() {
+            request.extensions_mut().insert(*from);
+        }
         if let Some(busy) = head.extensions.get::<BusyConnection>() {
             request.extensions_mut().insert(*busy);
         }

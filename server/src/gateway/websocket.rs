@@ -3,6 +3,7 @@
 //! As in etcd, this is for watches and keep-alives: what takes one request is answered when there are no more, which here is never.
 
 use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -77,6 +78,9 @@ pub(super) fn accept(gateway: Arc<Gateway>, request: Request<Body>) -> Response<
     }
     let mut asked = Request::post(request.uri()).body(()).expect("it has come with this path");
     asked.headers_mut().extend(token(request.headers()).map(|token| (AUTHORIZATION, token)));
+    if let Some(from) = request.extensions().get::<SocketAddr>() {
+        asked.extensions_mut().insert(*from);
+    }
     takeover.leave(|socket| talk(gateway, asked, socket));
     response
 }

@@ -27,6 +27,7 @@ use crate::quota::Cost;
 use crate::respond::chunked_range::{AcceptsChunks, ChunkedRange};
 use crate::respond::reply::{ReplyBuilder, key_value, range_response};
 use crate::status;
+use crate::timeline::Phase;
 
 /// Chunks of a range stream that may wait for its client.
 const STREAM_CHUNKS_MAX: usize = 2;
@@ -55,6 +56,7 @@ impl<B: Backend> KvService<B> {
         message: &impl prost::Message,
     ) -> Result<(Reply, Option<Pin>), Status> {
         let answer = self.member.propose(caller, field, message).await?;
+        caller.enter(Phase::Store);
         Ok((answer.reply.map_err(refuse)?, answer.pin))
     }
 
@@ -69,6 +71,7 @@ impl<B: Backend> KvService<B> {
         let Reply::DeleteRange(reply) = reply else { unreachable!("a delete is answered by one, not by {reply:?}") };
         let mut replier = ReplyBuilder::new(&self.member);
         let mut response = replier.delete_range(&reply).await?;
+        caller.enter(Phase::Other);
         response.header = Some(self.member.header(reply.revision));
         Ok(replier.respond(response))
     }
@@ -102,6 +105,7 @@ impl<B: Backend> KvService<B> {
         };
         let mut replier = ReplyBuilder::new(&self.member);
         let mut response = replier.txn(&reply).await?;
+        caller.enter(Phase::Other);
         response.header = Some(self.member.header(reply.revision));
         Ok(replier.respond(response))
     }
@@ -109,6 +113,7 @@ impl<B: Backend> KvService<B> {
     /// Runs a transaction that writes nothing on this member's own state.
     async fn read_only(&self, caller: &Caller, request: TxnRequest) -> Result<(TxnReply, Option<Pin>), Status> {
         let permit = self.member.permit(caller, Action::ReadTxn(&request)).await?;
+        caller.enter(Phase::Store);
         let view = self.member.store().view();
         let mut application = ApplyRun::begin_read(request);
         loop {
@@ -196,6 +201,7 @@ impl<B: Backend> Kv for KvService<B> {
         let Reply::Put(reply) = reply else { unreachable!("a put is answered by a put, not by {reply:?}") };
         self.member.recheck_quota(cost).await?;
         let mut response = ReplyBuilder::new(&self.member).put(&reply)?;
+        caller.enter(Phase::Other);
         response.header = Some(self.member.header(reply.revision));
         respond(response)
     }

@@ -1,7 +1,7 @@
 //! What is counted of gRPC: requests by method and result, messages and their bytes, and the versions of clients.
 //!
-//! A request finds its method once, by its path in a sorted table; from then on counting is adding to atomics. Nothing is locked and nothing is allocated for a
-//! count but the two bodies that are looked into. The number of series is bounded: the methods are a table, and of clients' versions only so many are told apart.
+//! A request finds its method once, by its path in a sorted table; from then on counting is adding to atomics. Nothing is allocated for a
+//! count but the request's timeline and the two bodies that are looked into. The number of series is bounded: the methods are a table, and of clients' versions only so many are told apart.
 
 mod body;
 
@@ -14,6 +14,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, Request, Response, Version};
 use detcd_io::clock::Instant;
 use detcd_io::stats::Histogram;
+use detcd_server::timeline::Timeline;
 
 use self::Kind::{BidiStream, ServerStream, Unary};
 use self::body::{CountedRequest, CountedResponse};
@@ -172,6 +173,7 @@ pub(crate) struct Call {
     rpcs: Arc<Rpcs>,
     method: usize,
     began: Instant,
+    timeline: Timeline,
     has_sent: bool,
     has_ended: bool,
 }
@@ -198,7 +200,7 @@ impl Rpcs {
     }
 
     /// Begins to count a request, if it is one of gRPC to a known method, and what it sends.
-    pub(crate) fn begin(self: &Arc<Self>, request: Request<Body>) -> (Request<Body>, Option<Call>) {
+    pub(crate) fn begin(self: &Arc<Self>, mut request: Request<Body>) -> (Request<Body>, Option<Call>) {
         let is_grpc = request.version() == Version::HTTP_2
             && request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
         let path = request.uri().path();
@@ -207,7 +209,10 @@ impl Rpcs {
         let counted = &self.methods[method];
         count(&counted.started, 1);
         self.on_client(METHODS[method].1, request.headers());
-        let call = Call { rpcs: Arc::clone(self), method, began: Instant::now(), has_sent: false, has_ended: false };
+        let began = Instant::now();
+        let timeline = Timeline::new(request.extensions().get().copied(), began);
+        request.extensions_mut().insert(timeline.clone());
+        let call = Call { rpcs: Arc::clone(self), method, began, timeline, has_sent: false, has_ended: false };
         let rpcs = Arc::clone(self);
         (request.map(|body| Body::new(CountedRequest::new(body, rpcs, method))), Some(call))
     }
@@ -323,8 +328,10 @@ impl Call {
             seconds.observe(took);
         }
         if kind == Unary && took > self.rpcs.slow {
+            let (phases, hint) = self.timeline.explain(self.began + took);
+            let remote = self.timeline.client().map(|address| address.to_string());
             // As etcd's line is called.
-            tracing::warn!("time spent" = ?took, "response type" = path, result = CODES[code], "request stats");
+            tracing::warn!("time spent" = ?took, remote, "response type" = path, result = CODES[code], phases, hint, "request stats");
         }
     }
 }

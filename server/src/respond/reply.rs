@@ -24,6 +24,7 @@ use crate::auth::Caller;
 use crate::context::ServerContext;
 use crate::respond::reply_budget::{BudgetExhausted, ReplyPermit};
 use crate::status;
+use crate::timeline::Phase;
 
 /// A stored key and value as clients see it.
 #[must_use]
@@ -195,6 +196,7 @@ impl<B: Backend> ServerContext<B> {
             self.read_barrier(caller).await?;
         }
         let permit = self.permit(caller, Action::Range(request)).await?;
+        caller.enter(Phase::Store);
         let began = Instant::now();
         let mut replier = ReplyBuilder::new(self);
         let mut point = ReadPoint::now(replier.view());
@@ -207,6 +209,7 @@ impl<B: Backend> ServerContext<B> {
             Err(why) => Err(status::status(status::rejected(why))),
         };
         self.store().stats().range.observe(read.is_ok(), began.elapsed());
+        caller.enter(Phase::Other);
         self.recheck(&permit)?;
         read.map(|reply| (reply, replier))
     }

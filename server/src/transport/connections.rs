@@ -109,6 +109,7 @@ pub(crate) async fn until_closed(mut closed: watch::Receiver<bool>) {
 /// Serves one connection.
 async fn one((accepted, _place): (Accepted, Place), answering: Answering, rules: Rules, closed: watch::Receiver<bool>) {
     let mut closing = pin!(until_closed(closed));
+    let from = accepted.from;
     let opened = tokio::select! {
         biased;
         () = &mut closing => return,
@@ -143,6 +144,7 @@ async fn one((accepted, _place): (Accepted, Place), answering: Answering, rules:
         } else if BUSY_CONNECTION_STREAMS <= counted.add_stream() {
             request.extensions_mut().insert(BusyConnection);
         }
+        request.extensions_mut().insert(from);
         if is_secured {
             request.extensions_mut().insert(Secured);
         }

@@ -134,7 +134,7 @@ enum Listening {
 #[derive(Debug)]
 pub(crate) struct Accepted {
     socket: Connection,
-    from: SocketAddr,
+    pub(crate) from: SocketAddr,
     tls: Option<Arc<PortTls>>,
 }
 

@@ -11,6 +11,7 @@ mod learner;
 mod leases;
 mod load;
 mod removal;
+mod slow;
 mod wiped;
 
 use std::time::{Duration, Instant};
