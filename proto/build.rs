@@ -12,7 +12,7 @@ use std::{env, fs};
 
 use protox::prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
 
-const FILES: [&str; 22] = [
+const FILES: [&str; 23] = [
     "authpb/auth.proto",
     "detcdpb/diagnostics.proto",
     "etcdserverpb/auth.proto",
@@ -29,6 +29,7 @@ const FILES: [&str; 22] = [
     "leasepb/lease.proto",
     "membershippb/membership.proto",
     "mvccpb/kv.proto",
+    "otlp/trace.proto",
     "raftpb/raft.proto",
     "snappb/snap.proto",
     "v3electionpb/election.proto",
@@ -60,8 +61,10 @@ fn main() -> Result<(), Box<dyn Error>> {
 /// The methods that clients call, and every message that these take or give, as `proto/src/schema.rs` has them.
 fn schema(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {
     let (mut methods, mut messages, mut waiting) = (String::new(), BTreeMap::new(), Vec::new());
-    // What the gRPC project or detcd defines has no JSON in etcd.
-    for service in pool.services().filter(|service| !["grpc.health.v1", "detcdpb"].contains(&service.package_name())) {
+    // What others define has no JSON in etcd.
+    for service in
+        pool.services().filter(|service| ["etcdserverpb", "v3electionpb", "v3lockpb"].contains(&service.package_name()))
+    {
         for method in service.methods() {
             let (input, output) = (method.input(), method.output());
             writeln!(

@@ -1,6 +1,6 @@
 //! The wire: every message and service of etcd 3.7, generated from our own .proto files.
 //!
-//! One module per etcd package, named as on the wire, and [`detcdpb`] for what only detcd has. Nothing here decides anything; texts, checks and conversions live with their users.
+//! One module per etcd package, named as on the wire, [`detcdpb`] for what only detcd has, and [`otlp`] for traces. Nothing here decides anything; texts, checks and conversions live with their users.
 //! All bytes fields are [`bytes::Bytes`]: a key is a slice of the buffer it arrived in. proto2 messages (the log's own) keep presence,
 //! because etcd writes explicit zeros and its files are compatible to the byte.
 
@@ -31,6 +31,9 @@ mod generated {
     }
     pub mod mvccpb {
         tonic::include_proto!("mvccpb");
+    }
+    pub mod otlp {
+        tonic::include_proto!("opentelemetry.proto.collector.trace.v1");
     }
     pub mod raftpb {
         tonic::include_proto!("raftpb");

@@ -18,7 +18,7 @@ fn table(text: &str, columns: usize) -> BTreeSet<Vec<String>> {
 }
 
 fn is_etcds(package: &str) -> bool {
-    !package.starts_with("google.") && package != "detcdpb"
+    !package.starts_with("google.") && !package.starts_with("opentelemetry.") && package != "detcdpb"
 }
 
 fn type_name(field: &FieldDescriptor) -> String {

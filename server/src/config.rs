@@ -4,7 +4,7 @@
 //! still means "the default, to be found later". Reading it has no effects: warnings are returned as lines, errors as values.
 //!
 //! Reading order: this file, [`mod@read`] (from sources to a value), [`validate`] (etcd's rules and texts), [`logging`] (those of the log), [`tls`] (those of certificates), [`discovery`], [`features`] (feature gates), [`build`] (values into this
-//! shape, and what is refused because it is not built), [`refused`] (errors and how they end).
+//! shape, and what is refused because it is not offered), [`refused`] (errors and how they end).
 
 pub mod build;
 pub mod discovery;

@@ -9,6 +9,7 @@ mod http;
 mod metrics;
 mod peer;
 mod process;
+mod traces;
 mod transport;
 
 use std::ffi::OsString;

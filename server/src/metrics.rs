@@ -26,6 +26,7 @@ use prometheus::core::Collector;
 use prometheus::{Gauge, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder};
 
 use crate::peer::counters::PeerCounters;
+use crate::traces::Tracer;
 use crate::transport::connection_limit::Places;
 
 use self::families::Families;
@@ -45,6 +46,8 @@ pub(crate) struct Sources {
     pub(crate) peers: Arc<PeerCounters>,
     /// Of connections, by listener.
     pub(crate) places: Vec<Arc<Places>>,
+    /// Who is told of requests besides.
+    pub(crate) tracer: Option<Arc<Tracer>>,
 }
 
 struct Inner {
@@ -152,9 +155,11 @@ impl Metrics {
         registry.register(Box::new(leases::Leases::new(member.store().clone()))).expect("each name once");
         let process = prometheus::process_collector::ProcessCollector::for_self();
         registry.register(Box::new(process)).expect("each name once");
+        let mut rpcs = Rpcs::new(config.warnings.extensive_metrics, config.warnings.unary_request);
+        rpcs.tracer.clone_from(&sources.tracer);
         let inner = Inner {
             sources,
-            rpcs: Arc::new(Rpcs::new(config.warnings.extensive_metrics, config.warnings.unary_request)),
+            rpcs: Arc::new(rpcs),
             scrapes: Scrapes::default(),
             alarms: alarms::Told::default(),
             sampled: Sampled::new(&maker),

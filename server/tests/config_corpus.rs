@@ -72,19 +72,17 @@ fn the_dictionary_has_every_flag() {
 /// The table of flags in the document, from the one in the code.
 fn documented() -> String {
     let mut rows = vec!["| flags | what detcd does with them |".to_owned(), "|---|---|".to_owned()];
-    // Flags of one answer share a row; of those that are not built there are many, so they go by their groups.
-    let row = |flag: &Flag| (flag.support, (flag.support == Support::Later).then(|| flag.group.title()));
+    // Flags of one answer share a row.
     let mut told = Vec::new();
     for flag in FLAGS.iter().filter(|flag| flag.support != Support::Built) {
-        if told.contains(&row(flag)) {
+        if told.contains(&flag.support) {
             continue;
         }
-        told.push(row(flag));
-        let alike = |other: &&Flag| row(other) == row(flag);
+        told.push(flag.support);
+        let alike = |other: &&Flag| other.support == flag.support;
         let names: Vec<String> = FLAGS.iter().filter(alike).map(|flag| format!("`--{}`", flag.name)).collect();
         let does = match flag.support {
             Support::Built => unreachable!("filtered"),
-            Support::Later => "takes the default and refuses any other value: not built yet".to_owned(),
             Support::NoEffect(why) => format!("takes every value without effect: {why}"),
         };
         rows.push(format!("| {} | {does} |", names.join(", ")));

@@ -1,4 +1,4 @@
-//! From checked values to the configuration, and the last word on what is not built.
+//! From checked values to the configuration, and the last word on what is not offered.
 //!
 //! Invariant: whatever a flag asks for is either in the [`Config`] or refused by name. Nothing is taken and then forgotten.
 
@@ -31,13 +31,13 @@ use crate::watch;
 /// Builds the configuration from values that [`super::validate::validate`] has accepted; `open` reads a file.
 ///
 /// # Errors
-/// Something that is not built yet, or never will be.
+/// Something that is not offered.
 pub fn build(
     settings: &Settings,
     open: impl Fn(&Path) -> io::Result<Vec<u8>>,
     lines: &mut Vec<Line>,
 ) -> Result<Config, Refused> {
-    refuse_unbuilt(settings, lines)?;
+    warn_of_no_effect(settings, lines);
     if REQUEST_BYTES_MAX < settings.unsigned("max-request-bytes") {
         let reason = "members take messages of at most 64 MiB from each other, so it may be 66 MB at most";
         return Err(Refused::Never { flag: "max-request-bytes", reason });
@@ -106,19 +106,12 @@ const _: () = assert!(REQUEST_BYTES_MAX + (1 << 20) < peer::limits::FRAME_BYTES_
 /// The quota if none was set.
 const QUOTA_BYTES: i64 = 2 * 1024 * 1024 * 1024;
 
-fn refuse_unbuilt(settings: &Settings, lines: &mut Vec<Line>) -> Result<(), Refused> {
-    let not_built = |what: &str| Err(Refused::NotBuilt { what: what.to_owned() });
+fn warn_of_no_effect(settings: &Settings, lines: &mut Vec<Line>) {
     for (flag, _) in settings.iter().filter(|(flag, value)| !is_default(flag, value)) {
-        match flag.support {
-            Support::Built => {}
-            Support::Later => return not_built(&format!("--{}", flag.name)),
-            Support::NoEffect(why) => {
-                let line = Line::new(Severity::Warn, format!("--{} has no effect", flag.name));
-                lines.push(line.with("reason", why));
-            }
+        if let Support::NoEffect(why) = flag.support {
+            lines.push(Line::new(Severity::Warn, format!("--{} has no effect", flag.name)).with("reason", why));
         }
     }
-    Ok(())
 }
 
 fn asked(settings: &Settings, advertise_peer_urls: Vec<Url>) -> StartOptions {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use detcd_io::boot::url::Url;
 
 use super::Refused;
+use super::build::endpoint;
 use super::validate::Invalid;
 use crate::flags::gates;
 use crate::flags::settings::Settings;
@@ -32,6 +33,21 @@ pub struct Features {
     pub revokes_first: bool,
     /// Whether etcd would serve `/debug/pprof/`.
     pub has_profiler_paths: bool,
+    /// Where spans go, if anywhere.
+    pub tracing: Option<Tracing>,
+}
+
+/// Distributed tracing.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Tracing {
+    /// Who takes the spans.
+    pub collector: Url,
+    /// What they call the cluster.
+    pub service: String,
+    /// What they call this member; may be empty.
+    pub instance: String,
+    /// Requests that are traced where their client does not say.
+    pub per_million: u64,
 }
 
 /// Gates that cannot be off, and why.
@@ -55,6 +71,7 @@ pub(super) fn build(settings: &Settings) -> Result<Features, Refused> {
         Ok::<_, Refused>(Some(Duration::from_nanos(nanos)).filter(|time| !time.is_zero()))
     };
     Ok(Features {
+        tracing: settings.switch("enable-distributed-tracing").then(|| tracing(settings)).transpose()?,
         compares_at_start: gates["InitialCorruptCheck"],
         compares_data: time("corrupt-check-time")?,
         compares_compactions: time("compact-hash-check-time")?.filter(|_| gates["CompactHashCheck"]),
@@ -82,4 +99,14 @@ pub(super) fn local_address(settings: &Settings, advertised: &[Url], lines: &mut
         }
     });
     found
+}
+
+fn tracing(settings: &Settings) -> Result<Tracing, Invalid> {
+    let address = "distributed-tracing-address";
+    Ok(Tracing {
+        collector: endpoint(address, settings.text(address), false)?,
+        service: settings.text("distributed-tracing-service-name").to_owned(),
+        instance: settings.text("distributed-tracing-instance-id").to_owned(),
+        per_million: settings.signed("distributed-tracing-sampling-rate").unsigned_abs(),
+    })
 }

@@ -194,7 +194,7 @@ fn command_lines_are_refused_in_etcds_words() {
 }
 
 #[test]
-fn what_is_not_built_is_refused_by_name_and_taken_at_its_default() {
+fn what_is_not_offered_is_refused_by_name_and_taken_at_its_default() {
     let refused = [
         (
             "--feature-gates=FastLeaseKeepAlive=false",

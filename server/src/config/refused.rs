@@ -27,12 +27,6 @@ pub enum Refused {
     /// The values contradict themselves, each other, or etcd's rules.
     #[error(transparent)]
     Invalid(#[from] Invalid),
-    /// etcd can do it and detcd cannot yet.
-    #[error("{what} is not built yet in detcd")]
-    NotBuilt {
-        /// The flag, with its dashes.
-        what: String,
-    },
     /// detcd will not do it.
     #[error("--{flag} is not offered by detcd: {reason}")]
     Never {
@@ -83,7 +77,6 @@ impl Refused {
             | Self::Environment(EnvironmentFault::Value { .. })
             | Self::File(_)
             | Self::Invalid(_)
-            | Self::NotBuilt { .. }
             | Self::Never { .. }
             | Self::AlwaysOn { .. } => failed(Severity::Warn, "failed to verify flags"),
         };

@@ -1,7 +1,7 @@
 //! etcd's rules over the values: which are lawful alone, and which together.
 //!
 //! Invariant: the rules run in etcd's order and answer in etcd's words, so that of several mistakes the same one is named first. What detcd
-//! has not built yet is refused only after these, by `build.rs`.
+//! does not offer is refused only after these, by `build.rs`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

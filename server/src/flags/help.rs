@@ -63,7 +63,6 @@ fn argument(flag: &'static Flag) -> Arg {
     let help = match flag.support {
         Support::Built => flag.help.to_owned(),
         Support::NoEffect(why) => format!("has no effect: {why}"),
-        Support::Later => format!("{} (only the default is built yet)", flag.help),
     };
     let argument = Arg::new(flag.name).long(flag.name).help(help).help_heading(flag.group.title());
     let argument = argument.value_name(if flag.is_switch() { "true|false" } else { "value" });

@@ -74,8 +74,6 @@ pub enum Kind {
 pub enum Support {
     /// It does.
     Built,
-    /// Not yet: any other value than the default is refused.
-    Later,
     /// Every value is taken and changes nothing, for this reason. The log tells it, unless the value is the default.
     NoEffect(&'static str),
 }
@@ -163,12 +161,6 @@ const fn built(name: &'static str, kind: Kind, default: &'static str, group: Gro
     Flag { name, kind, default, support: Support::Built, also: &[], yaml: Some(name), group, help }
 }
 
-const fn later(name: &'static str, kind: Kind, default: &'static str, group: Group, help: &'static str) -> Flag {
-    let mut flag = built(name, kind, default, group, help);
-    flag.support = Support::Later;
-    flag
-}
-
 const fn no_effect(name: &'static str, kind: Kind, default: &'static str, group: Group, why: &'static str) -> Flag {
     let mut flag = built(name, kind, default, group, why);
     flag.support = Support::NoEffect(why);
@@ -178,8 +170,6 @@ const fn no_effect(name: &'static str, kind: Kind, default: &'static str, group:
 const fn ignored(name: &'static str) -> Flag {
     built(name, Ignored, "", Other, "").no_yaml()
 }
-
-const NO_TRACES: &str = "traces are not built yet, and --enable-distributed-tracing is refused";
 
 /// The table, in the order of etcd's own.
 #[rustfmt::skip]
@@ -268,11 +258,11 @@ pub const FLAGS: &[Flag] = &[
     built("auto-compaction-mode", Text, "periodic", Tuning, "periodic or revision"),
     no_effect("enable-pprof", Bool, "false", Tuning, "there is no Go runtime to profile, and /debug/pprof/ says so; perf can look at the process"),
     built("metrics", Text, "basic", Tuning, "basic or extensive"),
-    later("enable-distributed-tracing", Bool, "false", Tuning, "send traces"),
-    no_effect("distributed-tracing-address", Text, "localhost:4317", Tuning, NO_TRACES),
-    no_effect("distributed-tracing-service-name", Text, "etcd", Tuning, NO_TRACES),
-    no_effect("distributed-tracing-instance-id", Text, "", Tuning, NO_TRACES),
-    no_effect("distributed-tracing-sampling-rate", Int, "0", Tuning, NO_TRACES),
+    built("enable-distributed-tracing", Bool, "false", Tuning, "send spans of requests to an OpenTelemetry collector"),
+    built("distributed-tracing-address", Text, "localhost:4317", Tuning, "where the collector takes OTLP by gRPC"),
+    built("distributed-tracing-service-name", Text, "etcd", Tuning, "service.name of the spans"),
+    built("distributed-tracing-instance-id", Text, "", Tuning, "service.instance.id of the spans"),
+    built("distributed-tracing-sampling-rate", Int, "0", Tuning, "requests in a million that are traced, besides those that their clients trace"),
     built("auth-token", Text, "simple", Auth, "how tokens are made: simple, jwt with options, or empty"),
     built("bcrypt-cost", Uint, "10", Auth, "cost of hashing a password"),
     built("auth-token-ttl", Uint, "300", Auth, "seconds that a token lives"),

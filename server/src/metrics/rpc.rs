@@ -19,6 +19,7 @@ use detcd_server::timeline::Timeline;
 use self::Kind::{BidiStream, ServerStream, Unary};
 use self::body::{CountedRequest, CountedResponse};
 use super::families::{Families, SECONDS};
+use crate::traces::{Sampled, Traced, Tracer};
 
 /// How a method takes and gives messages.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -165,6 +166,7 @@ pub(crate) struct Rpcs {
     sent_bytes: AtomicU64,
     /// A single request that takes longer is told in the log.
     slow: Duration,
+    pub(super) tracer: Option<Arc<Tracer>>,
 }
 
 /// One request that is being answered. If it is dropped before its end, its client is gone.
@@ -174,6 +176,7 @@ pub(crate) struct Call {
     method: usize,
     began: Instant,
     timeline: Timeline,
+    sampled: Option<Sampled>,
     has_sent: bool,
     has_ended: bool,
 }
@@ -196,6 +199,7 @@ impl Rpcs {
             received_bytes: AtomicU64::new(0),
             sent_bytes: AtomicU64::new(0),
             slow,
+            tracer: None,
         }
     }
 
@@ -212,7 +216,8 @@ impl Rpcs {
         let began = Instant::now();
         let timeline = Timeline::new(request.extensions().get().copied(), began);
         request.extensions_mut().insert(timeline.clone());
-        let call = Call { rpcs: Arc::clone(self), method, began, timeline, has_sent: false, has_ended: false };
+        let sampled = self.tracer.as_ref().and_then(|tracer| tracer.sample(request.headers()));
+        let call = Call { rpcs: Arc::clone(self), method, began, timeline, sampled, has_sent: false, has_ended: false };
         let rpcs = Arc::clone(self);
         (request.map(|body| Body::new(CountedRequest::new(body, rpcs, method))), Some(call))
     }
@@ -326,6 +331,10 @@ impl Call {
         let (took, (path, kind)) = (self.began.elapsed(), METHODS[self.method]);
         if let Some(seconds) = &method.seconds {
             seconds.observe(took);
+        }
+        if let (Some(tracer), Some(sampled)) = (&self.rpcs.tracer, self.sampled) {
+            let (time, timeline) = (self.began..self.began + took, self.timeline.clone());
+            tracer.record(Traced { sampled, path, code: (code as i32).into(), time, timeline });
         }
         if kind == Unary && took > self.rpcs.slow {
             let (phases, hint) = self.timeline.explain(self.began + took);

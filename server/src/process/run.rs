@@ -32,11 +32,12 @@ use detcd_io::wal::SEGMENT_BYTES;
 use detcd_server::auth::passwords::Lane;
 use detcd_server::compose::{Surroundings, assemble, lease_rules};
 use detcd_server::config::Config;
-use detcd_server::config::discovery::Discovery;
+use detcd_server::config::discovery::{Discovery, Timeouts};
 use detcd_server::context::ServerContext;
 use detcd_server::grpc::diagnostics::ProcessInfo;
 use detcd_server::life::{Ended, Host, live};
 use detcd_server::log::{Line, Log, Severity};
+use detcd_server::tls;
 use nix::libc::c_int;
 use tokio::sync::watch;
 
@@ -54,6 +55,8 @@ use crate::process::revision_times;
 use crate::process::signals::Told;
 use crate::process::systemd::{ServiceManager, Stage};
 use crate::process::worker_threads::{Workers, run_alone};
+use crate::traces::Tracer;
+use crate::transport::channel::channel;
 use crate::transport::connection_limit::{Listener, Places};
 use crate::transport::dialer::Dialer;
 use crate::transport::listeners::{self, Bound, ClientListener, Serving};
@@ -61,6 +64,8 @@ use crate::transport::resolver::Names;
 
 /// For the names of this member's own URLs to be found, as in etcd.
 const NAMES_WITHIN: Duration = Duration::from_secs(30);
+/// For the spans that wait at the end.
+const LAST_SPANS: Duration = Duration::from_secs(1);
 
 /// The counters beside the data directory. Writing them is best effort: it never stops a start.
 struct Counters {
@@ -269,18 +274,17 @@ async fn live_on(
     ports: Ports,
     (counters, began): (Counters, Instant),
 ) -> Result<(Ended<c_int>, Vec<JoinHandle<()>>), Failure> {
-    let mut seed = [0; 32];
-    getrandom::fill(&mut seed).map_err(|error| Failure::Process(std::io::Error::other(error.to_string())))?;
     let Ports { clients, monitors, peers, starting, closing_peers, places, dialer } = ports;
     let (network, receiver, line) = network(config, &booted, &dialer);
     let surroundings = Surroundings {
-        entropy: Entropy::from_bytes(seed),
+        entropy: entropy()?,
         wall_millis: wall_millis(),
         peers: line,
         forward: Arc::new(HttpMemberClient::new(dialer)),
     };
     let parts = assemble(booted, config, surroundings);
-    let sources = Sources { written: parts.written.clone(), peers: Arc::clone(network.counts()), places };
+    let (tracer, exporter) = tracer(config, closing_peers.subscribe())?.unzip();
+    let sources = Sources { written: parts.written.clone(), peers: Arc::clone(network.counts()), places, tracer };
     let metrics = Metrics::new(&parts.member, &counters.journal, sources, config);
     let (router, following) = (listeners::peer_router(parts.member.clone(), network.clone()), network.clone());
     if config.features.compares_at_start {
@@ -310,7 +314,28 @@ async fn live_on(
     let noting = revision_times::note(parts.member.clone(), config.data.places.member());
     process.run_blocking("detcd-times", noting).map_err(Failure::Process)?;
     let ended = live(parts, receiver, config, &mut process).await?;
+    if let Some(exporter) = exporter {
+        // A collector that is away must not hold up the end.
+        let _ = tokio::time::timeout(LAST_SPANS, exporter).await;
+    }
     Ok((ended, process.threads))
+}
+
+fn entropy() -> Result<Entropy, Failure> {
+    let mut seed = [0; 32];
+    getrandom::fill(&mut seed).map_err(|error| Failure::Process(std::io::Error::other(error.to_string())))?;
+    Ok(Entropy::from_bytes(seed))
+}
+
+/// A tracer, and the task that sends its spans.
+type Tracing = (Arc<Tracer>, tokio::task::JoinHandle<()>);
+
+fn tracer(config: &Config, closed: watch::Receiver<bool>) -> Result<Option<Tracing>, Failure> {
+    let Some(asked) = &config.features.tracing else { return Ok(None) };
+    let tls = asked.collector.scheme().is_secure().then(|| tls::client::config(None, None, false));
+    let collector = channel(&asked.collector, tls.transpose().map_err(Failure::Tls)?, Timeouts::default());
+    let (tracer, exporting) = Tracer::new(asked, collector, entropy()?, closed);
+    Ok(Some((tracer, tokio::spawn(exporting))))
 }
 
 /// The process around a member.

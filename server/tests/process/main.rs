@@ -29,6 +29,7 @@ mod settings;
 mod signals;
 mod starts;
 mod tls;
+mod traces;
 mod watch;
 
 use std::os::unix::process::ExitStatusExt as _;

@@ -1,0 +1,74 @@
+//! Spans of the real binary, at a collector.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use detcd_proto::etcdserverpb as pb;
+use detcd_proto::otlp;
+use detcd_proto::otlp::trace_service_server::{TraceService, TraceServiceServer};
+use tonic::{Request, Response, Status};
+
+use crate::member::{Home, free_port};
+
+#[derive(Clone, Default)]
+struct Collector(Arc<Mutex<Vec<otlp::Span>>>);
+
+#[tonic::async_trait]
+impl TraceService for Collector {
+    async fn export(&self, request: Request<otlp::ExportRequest>) -> Result<Response<otlp::ExportResponse>, Status> {
+        let mut sent = request.into_inner().resource_spans.remove(0);
+        let names = sent.resource.unwrap().attributes.into_iter().filter_map(|pair| pair.value?.string_value);
+        assert_eq!(Vec::from_iter(names), ["etcd", "m7"]);
+        self.0.lock().unwrap().append(&mut sent.scope_spans[0].spans);
+        Ok(Response::new(otlp::ExportResponse::default()))
+    }
+}
+
+fn put(trace: &str, flags: &str) -> Request<pb::PutRequest> {
+    let mut request = Request::new(pb::PutRequest { key: "a".into(), ..Default::default() });
+    let parent = format!("00-{}-{}-{flags}", trace.repeat(16), "07".repeat(8));
+    request.metadata_mut().insert("traceparent", parent.parse().unwrap());
+    request
+}
+
+#[tokio::test]
+async fn sampled_requests_reach_a_collector_that_comes_late_with_their_phases() {
+    // A trace of zeros is none, so the rate decides.
+    for (rate, expected) in [("0", 1), ("1000000", 2)] {
+        let (directory, address) = (tempfile::tempdir().unwrap(), format!("127.0.0.1:{}", free_port()));
+        let mut home =
+            Home::new(directory.path()).with(&["--enable-distributed-tracing", "--distributed-tracing-instance-id=m7"]);
+        home.add(&["--distributed-tracing-address", &address, "--distributed-tracing-sampling-rate", rate]);
+        let (_member, mut kv) = home.start().await;
+        kv.put(put("09", "01")).await.unwrap();
+        home.logs("the collector did not take all spans").await;
+
+        let collector = Collector::default();
+        let incoming = tonic::transport::server::TcpIncoming::bind(address.parse().unwrap()).unwrap();
+        tokio::spawn(
+            tonic::transport::Server::builder()
+                .serve_with_incoming(TraceServiceServer::new(collector.clone()), incoming),
+        );
+        for (trace, flags) in [("01", "00"), ("00", "01"), ("03", "01")] {
+            kv.put(put(trace, flags)).await.unwrap();
+        }
+        let arrived = async {
+            while !collector.0.lock().unwrap().iter().any(|span| span.trace_id[..] == [3; 16]) {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(30), arrived).await.unwrap();
+        let spans = collector.0.lock().unwrap();
+        let puts = Vec::from_iter(
+            spans.iter().filter(|span| span.name == "etcdserverpb.KV/Put" && span.trace_id[..] != [9; 16]),
+        );
+        assert_eq!(puts.len(), expected, "{puts:?}");
+        let whole = puts[expected - 1];
+        assert_eq!(whole.parent_span_id[..], [7; 8]);
+        let sync = spans.iter().find(|span| span.parent_span_id == whole.span_id && span.name == "log sync").unwrap();
+        assert!(
+            [whole.start_time_unix_nano, sync.start_time_unix_nano, sync.end_time_unix_nano, whole.end_time_unix_nano]
+                .is_sorted()
+        );
+    }
+}
