@@ -4,7 +4,7 @@
 //! out, and the same inputs always give the same effects: that is what lets one type serve production, simulation
 //! and model checking.
 //!
-//! Reading order: [`types`] (what all modules share), [`raft`] (agreement on a log), `mvcc` (the store's rules), `lease` (keys that go), `auth` (who may what), `apply` (one command against one view), `watch` (who learns of it).
+//! Reading order: [`types`] (what all modules share), [`raft`] (agreement on a log), `mvcc` (the store's rules), `lease` (keys that go), `auth` (who may what), `tenant` (how much), `apply` (one command against one view), `watch` (who learns of it).
 #![no_std]
 
 extern crate alloc;
@@ -21,6 +21,7 @@ pub mod mutants;
 pub mod mvcc;
 pub mod quota;
 pub mod raft;
+pub mod tenant;
 pub mod types;
 pub mod watch;
 

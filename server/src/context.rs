@@ -36,6 +36,7 @@ use crate::corruption::found::Found;
 use crate::overload;
 use crate::respond::reply_budget::ReplyBudget;
 use crate::status::{self, Refused};
+use crate::tenants::Admission;
 use crate::timeline::Phase;
 use crate::watch::handle::FanoutHandle;
 
@@ -228,6 +229,7 @@ struct Inner<B> {
     limits: RequestLimits,
     counts: ServiceCounters,
     reply_budget: ReplyBudget,
+    admission: Admission,
     fanout: FanoutHandle,
     maintenance: MaintenanceHandles,
     network: Network,
@@ -256,6 +258,7 @@ impl<B: Backend> ServerContext<B> {
                 limits,
                 counts,
                 reply_budget,
+                admission: Admission::default(),
                 fanout,
                 maintenance,
                 network,
@@ -287,6 +290,10 @@ impl<B: Backend> ServerContext<B> {
     #[must_use]
     pub fn limits(&self) -> &RequestLimits {
         &self.inner.limits
+    }
+
+    pub(crate) fn admission(&self) -> &Admission {
+        &self.inner.admission
     }
 
     /// Room for replies under preparation.

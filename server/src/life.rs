@@ -21,6 +21,7 @@ use crate::context::ServerContext;
 use crate::corruption::at_start::{self, Inconsistent};
 use crate::corruption::periodic::{self, Comparison};
 use crate::maintenance::{auto_compact, first_defragment};
+use crate::tenants;
 
 /// How long clients may take to their end where nobody works for them any more: answers that are on their way.
 const LAST_ANSWERS: Duration = Duration::from_millis(500);
@@ -207,6 +208,7 @@ fn look_after<B: Backend>(member: &ServerContext<B>, config: &Config) {
             tokio::spawn(periodic::run(member.clone(), comparison, pause));
         }
     }
+    tokio::spawn(tenants::count(member.clone()));
     let deciding = member.clone();
     tokio::spawn(async move { publish::decide_versions(&deciding).await });
 }

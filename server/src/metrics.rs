@@ -11,6 +11,7 @@ mod leases;
 mod peers;
 mod process;
 pub(crate) mod rpc;
+mod tenants;
 mod tls;
 
 use std::sync::Arc;
@@ -212,6 +213,8 @@ impl Metrics {
         kept::add_promotions(&mut out, member.counters());
         auth::add(&mut out, &member.counters().refusals);
         corruption::add(&mut out, &member.counters().corruption, member.store().is_auth_enabled());
+        let tenants = member.store().tenants().clone();
+        tenants::add(&mut out, &tenants);
         kept::add_driver(&mut out, member.driver().gauges().counted());
         peers::add(&mut out, member.identity().member, &self.inner.sources.peers);
         self.inner.alarms.add(&mut out, &member.store().alarms());

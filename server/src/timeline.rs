@@ -28,6 +28,8 @@ pub enum Phase {
     Store,
     /// The driver, which never told what for.
     Unanswered,
+    /// The moment for its refusal, since it is beyond a tenant's quota.
+    Quota,
     /// Anything else.
     Other,
 }
@@ -43,6 +45,7 @@ impl Phase {
             Self::Apply => "apply",
             Self::Store => "store",
             Self::Unanswered => "unanswered",
+            Self::Quota => "quota",
             Self::Other => "other",
         }
     }
@@ -65,6 +68,7 @@ impl Phase {
                 "a large range, or the disk of the store is slow: see etcd_disk_backend_commit_duration_seconds"
             }
             Self::Unanswered => "no leader, no majority, or a disk that hangs: ask detcdctl endpoint status --cluster",
+            Self::Quota => "see detcdctl quota list",
             Self::Other => {
                 "a slow client or busy processors, unless the method takes long by itself, as locks, logins and maintenance do"
             }
@@ -97,6 +101,12 @@ impl Timeline {
     #[must_use]
     pub fn client(&self) -> Option<SocketAddr> {
         self.0.client
+    }
+
+    /// Whether it is late on purpose.
+    #[must_use]
+    pub fn is_held_back(&self) -> bool {
+        matches!(self.lock().last(), Some((Phase::Quota, _)))
     }
 
     pub(crate) fn enter(&self, phase: Phase, at: Instant) {

@@ -54,6 +54,16 @@ impl KeyRange {
         Self { key: key.clone(), end }
     }
 
+    /// The keys that begin so.
+    #[must_use]
+    pub fn of_prefix(prefix: &[u8]) -> Self {
+        let end = match prefix.iter().rposition(|byte| *byte < u8::MAX) {
+            Some(last) => KeyRangeEnd::Before([&prefix[..last], &[prefix[last] + 1]].concat().into()),
+            None => KeyRangeEnd::Open,
+        };
+        Self { key: Bytes::copy_from_slice(prefix), end }
+    }
+
     /// Every key there is.
     #[must_use]
     pub const fn all() -> Self {

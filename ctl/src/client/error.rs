@@ -25,7 +25,10 @@ const HINTS: [(&str, &str); 17] = [
     ("authentication failed", "check --user and --password; a name with a colon needs both"),
     ("invalid auth token", "the token has ended, or is of another cluster"),
     ("root user does not exist", "make one first: detcdctl user add root"),
-    ("database space exceeded", "detcdctl top shows what fills the store; then compaction, defrag and alarm disarm"),
+    (
+        "database space exceeded",
+        "detcdctl top shows what fills the store; then compaction, defrag and alarm disarm. Without an alarm, see detcdctl quota list",
+    ),
     ("has been compacted", "ask for a later revision; an older backup may have this one (detcdutl history)"),
     ("future revision", "detcdctl endpoint status -w fields shows the revision"),
     ("lease not found", "it has expired or was revoked; ids are hexadecimal, as in detcdctl lease list"),

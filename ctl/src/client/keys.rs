@@ -3,6 +3,7 @@
 use std::marker::PhantomData;
 
 use bytes::Bytes;
+use detcd_core::mvcc::key_range::{KeyRange, KeyRangeEnd};
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::mvccpb::KeyValue;
 use tonic::Request;
@@ -19,10 +20,7 @@ const PAGE_KEYS: i64 = 1_000;
 
 /// The first key and the end of all keys that begin so.
 pub(crate) fn prefix_range(prefix: &[u8]) -> (Bytes, Bytes) {
-    let end = match prefix.iter().rposition(|byte| *byte < u8::MAX) {
-        Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat().into(),
-        None => ZERO,
-    };
+    let end = if let KeyRangeEnd::Before(end) = KeyRange::of_prefix(prefix).end { end } else { ZERO };
     (if prefix.is_empty() { ZERO } else { Bytes::copy_from_slice(prefix) }, end)
 }
 

@@ -74,6 +74,7 @@ methods! {
     "/etcdserverpb.Auth/RoleDelete", ONCE: AuthRoleDeleteRequest => AuthRoleDeleteResponse;
     "/etcdserverpb.Auth/RoleGrantPermission", ONCE: AuthRoleGrantPermissionRequest => AuthRoleGrantPermissionResponse;
     "/etcdserverpb.Auth/RoleRevokePermission", ONCE: AuthRoleRevokePermissionRequest => AuthRoleRevokePermissionResponse;
+    "/detcdpb.Diagnostics/Quotas", REPEATABLE: detcdpb::QuotasRequest => detcdpb::QuotasResponse;
     "/detcdpb.Diagnostics/Report", REPEATABLE: detcdpb::ReportRequest => detcdpb::ReportResponse;
     "/detcdpb.Diagnostics/WatchedRanges", REPEATABLE: detcdpb::WatchedRangesRequest => detcdpb::WatchedRangesResponse;
 }

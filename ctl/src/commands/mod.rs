@@ -24,6 +24,7 @@ mod member;
 mod move_leader;
 mod process;
 mod put;
+mod quota;
 mod role;
 mod snapshot;
 mod top;
@@ -99,6 +100,8 @@ enum Online {
     User(user::User),
     #[command(subcommand)]
     Role(role::Role),
+    #[command(subcommand)]
+    Quota(quota::Quotas),
 }
 
 /// Runs `detcdctl`.
@@ -151,6 +154,7 @@ impl Online {
             Self::Lease(command) => command.run(context).await,
             Self::Lock(command) => command.run(context).await,
             Self::Elect(command) => command.run(context).await,
+            Self::Quota(command) => command.run(context).await,
             Self::Top(command) => command.run(context).await,
             Self::Endpoint(command) => command.run(context).await,
             Self::Diagnose(command) => command.run(context).await,

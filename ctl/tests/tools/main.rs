@@ -5,4 +5,5 @@ mod client;
 mod files;
 mod member;
 mod past;
+mod quota;
 mod reports;

@@ -7,6 +7,7 @@ pub mod entry;
 pub mod fuzz;
 pub mod json;
 pub mod member;
+pub mod quota;
 pub mod request;
 mod v2;
 pub mod wire;

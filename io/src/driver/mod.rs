@@ -206,6 +206,7 @@ impl<B: Backend> Driver<B> {
     /// # Errors
     /// The machine failed: nothing more was promised to anybody, and the member must end.
     pub async fn run(mut self) -> Result<Ended, Fault> {
+        self.durable.store.load_tenants()?;
         self.line.follow(&self.durable.store.membership(), None);
         self.onlooker.on_step();
         self.raft.start(&mut self.effects);

@@ -74,6 +74,7 @@ impl<B: Backend> Store<B> {
                 compacted: Notify::new(),
                 keeping: LessorState::new(rules),
                 tokens: super::tokens::Tokens::default(),
+                tenants: super::tenants::TenantState::default(),
                 allocated: AtomicU64::new(0),
                 in_use: AtomicU64::new(0),
                 stats: StoreStats::default(),

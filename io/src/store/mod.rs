@@ -4,7 +4,7 @@
 //! lock that is held for one command or one bounded chunk, never across an await and never while the backend is read.
 //!
 //! Reading order: [`buckets`] (etcd's tables), [`batch`], [`overlay`], [`backend`] (the trait), [`lmdb`], [`memory`], [`leases`],
-//! [`auth`], [`tokens`], [`load`] (start-up), [`hash`], [`compaction`], [`online_copy`] (defragmentation), [`export`] (as etcd's file), [`recent_revisions`] and [`history`] (what watchers read).
+//! [`auth`], [`tokens`], [`tenants`], [`load`] (start-up), [`hash`], [`compaction`], [`online_copy`] (defragmentation), [`export`] (as etcd's file), [`recent_revisions`] and [`history`] (what watchers read).
 
 pub mod auth;
 pub mod backend;
@@ -24,6 +24,7 @@ pub mod online_copy;
 pub mod overlay;
 pub mod recent_revisions;
 pub mod snapshot_metadata;
+pub mod tenants;
 pub mod tokens;
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -82,6 +83,7 @@ struct Shared<B> {
     compacted: Notify,
     keeping: LessorState,
     tokens: Tokens,
+    tenants: tenants::TenantState,
     allocated: AtomicU64,
     in_use: AtomicU64,
     stats: StoreStats,

@@ -145,7 +145,13 @@ impl<B: Backend> Applier<B> {
                     self.current = Some(current);
                     return Ok(());
                 }
-                Step::Done(outcome) => self.finish(&current, outcome, view.pin(), harvest),
+                Step::Done(outcome) => {
+                    let changes = view.tenant_changes(&outcome)?;
+                    self.finish(&current, outcome, view.pin(), harvest);
+                    if let Some(changes) = changes {
+                        self.store.follow_tenants(changes);
+                    }
+                }
                 Step::Unbuilt(what) => return Err(Fault::Unbuilt(what)),
             }
         }

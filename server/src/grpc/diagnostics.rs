@@ -1,4 +1,4 @@
-//! The Diagnostics service, which etcd does not have: what `detcdctl diagnose` and `detcdctl top` ask for.
+//! The Diagnostics service, which etcd does not have: what `detcdctl diagnose`, `top` and `quota` ask for.
 //!
 //! Invariant: only administrators are answered, since log lines and watched ranges name keys.
 
@@ -53,6 +53,21 @@ impl<B: Backend> Diagnostics for DiagnosticsService<B> {
             settings: self.process.settings.clone(),
             log: self.process.log.recent(),
         })
+    }
+
+    async fn quotas(&self, request: Request<pb::QuotasRequest>) -> Result<Response<pb::QuotasResponse>, Status> {
+        let by = self.administrator(&request).await?;
+        self.member.read_barrier(by.caller()).await?;
+        let tenants = self.member.store().tenants();
+        let quotas = tenants.all().iter().map(|(prefix, tenant)| pb::PrefixQuota {
+            prefix: prefix.clone(),
+            max_bytes: tenant.quota.bytes,
+            max_keys: tenant.quota.keys,
+            max_rate: tenant.quota.rate,
+            bytes: tenant.used().map(|used| used.bytes.unsigned_abs()),
+            keys: tenant.used().map(|used| used.keys.unsigned_abs()),
+        });
+        respond(pb::QuotasResponse { quotas: quotas.collect() })
     }
 
     async fn watched_ranges(

@@ -2,7 +2,7 @@
 
 use detcd_core::apply::permit::Action;
 use detcd_core::apply::{ApplyRun, Step};
-use detcd_core::command::TxnRequest;
+use detcd_core::command::{Command, TxnRequest};
 use detcd_core::mvcc::{Progress, ReadPoint, StreamRead, validate};
 use detcd_core::reply::{Rejected, Reply, TxnReply};
 use detcd_io::clock::Instant;
@@ -52,9 +52,10 @@ impl<B: Backend> KvService<B> {
     async fn apply(
         &self,
         caller: &Caller,
-        field: Field,
+        (field, checked): (Field, &Command),
         message: &impl prost::Message,
     ) -> Result<(Reply, Option<Pin>), Status> {
+        let _room = self.member.admit(caller, Action::Apply(checked)).await?;
         let answer = self.member.propose(caller, field, message).await?;
         caller.enter(Phase::Store);
         Ok((answer.reply.map_err(refuse)?, answer.pin))
@@ -66,8 +67,9 @@ impl<B: Backend> KvService<B> {
         caller: &Caller,
         request: pb::DeleteRangeRequest,
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
-        validate::delete_range(&request::delete_range(request.clone())).map_err(refuse)?;
-        let (reply, _pin) = self.apply(caller, Field::DeleteRange, &request).await?;
+        let checked = request::delete_range(request.clone());
+        validate::delete_range(&checked).map_err(refuse)?;
+        let (reply, _pin) = self.apply(caller, (Field::DeleteRange, &Command::DeleteRange(checked)), &request).await?;
         let Reply::DeleteRange(reply) = reply else { unreachable!("a delete is answered by one, not by {reply:?}") };
         let mut replier = ReplyBuilder::new(&self.member);
         let mut response = replier.delete_range(&reply).await?;
@@ -90,6 +92,7 @@ impl<B: Backend> KvService<B> {
             checked => checked.map_err(refuse)?,
         }
         let (reply, _pin) = if checked.is_read_only() {
+            self.member.admit(caller, Action::ReadTxn(&checked)).await?;
             let asked = Instant::now();
             self.barrier(caller, checked.is_serializable()).await?;
             let began = Instant::now();
@@ -98,7 +101,7 @@ impl<B: Backend> KvService<B> {
             self.member.store().stats().slow.look_at(asked.elapsed(), || "read-only txn".to_owned());
             read?
         } else {
-            let (reply, pin) = self.apply(caller, Field::Txn, &request).await?;
+            let (reply, pin) = self.apply(caller, (Field::Txn, &Command::Txn(checked)), &request).await?;
             let Reply::Txn(reply) = reply else { unreachable!("a transaction is answered by one, not by {reply:?}") };
             self.member.recheck_quota(cost).await?;
             (reply, pin)
@@ -154,6 +157,7 @@ impl<B: Backend> Kv for KvService<B> {
         let takes_pieces = request.extensions().get::<AcceptsChunks>().is_some();
         let request = request::range(request.into_inner());
         validate::range(&request).map_err(refuse)?;
+        self.member.admit(&caller, Action::Range(&request)).await?;
         let (reply, replier) = self.member.range(&caller, &request).await?;
         let mut response = range_response(reply);
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
@@ -175,6 +179,7 @@ impl<B: Backend> Kv for KvService<B> {
         let caller = self.member.check_metadata(&request)?;
         let request = request::range(request.into_inner());
         validate::range_stream(&request).map_err(refuse)?;
+        self.member.admit(&caller, Action::Range(&request)).await?;
         self.barrier(&caller, request.serializable).await?;
         let permit = self.member.permit(&caller, Action::Range(&request)).await?;
         let view = self.member.store().view();
@@ -197,7 +202,7 @@ impl<B: Backend> Kv for KvService<B> {
         let cost = Cost::of_put(&checked);
         self.member.check_quota(cost).await?;
         validate::put(&checked).map_err(refuse)?;
-        let (reply, _pin) = self.apply(&caller, Field::Put, &request).await?;
+        let (reply, _pin) = self.apply(&caller, (Field::Put, &Command::Put(checked)), &request).await?;
         let Reply::Put(reply) = reply else { unreachable!("a put is answered by a put, not by {reply:?}") };
         self.member.recheck_quota(cost).await?;
         let mut response = ReplyBuilder::new(&self.member).put(&reply)?;

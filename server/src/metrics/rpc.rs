@@ -336,7 +336,7 @@ impl Call {
             let (time, timeline) = (self.began..self.began + took, self.timeline.clone());
             tracer.record(Traced { sampled, path, code: (code as i32).into(), time, timeline });
         }
-        if kind == Unary && took > self.rpcs.slow {
+        if kind == Unary && took > self.rpcs.slow && !self.timeline.is_held_back() {
             let (phases, hint) = self.timeline.explain(self.began + took);
             let remote = self.timeline.client().map(|address| address.to_string());
             // As etcd's line is called.

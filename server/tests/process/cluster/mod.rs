@@ -12,6 +12,7 @@ mod leases;
 mod load;
 mod removal;
 mod slow;
+mod tenants;
 mod wiped;
 
 use std::time::{Duration, Instant};

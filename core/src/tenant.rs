@@ -1,0 +1,353 @@
+//! Tenants: key prefixes with a quota of bytes, keys and requests. What each holds, and whether it may have more.
+//!
+//! A quota is a key under [`QUOTAS`], so it is replicated and backed up as any other, also by members that run etcd. Invariant: quotas are judged before a request is proposed and never when it is
+//! applied, so they cannot make members differ. A key counts for every tenant whose prefix it has.
+
+use alloc::collections::BTreeMap;
+use core::ops::Bound::{Included, Unbounded};
+use core::ops::{Add, Sub};
+use core::time::Duration;
+
+use bytes::Bytes;
+
+/// The key of a quota is this and its prefix. These keys belong to no tenant.
+pub const QUOTAS: &[u8] = b"/_detcd/quota/";
+/// How many tenants there may be. Each has series of metrics.
+pub const TENANTS_MAX: usize = 1_024;
+
+/// The requests of this time may come at once.
+const BURST: Duration = Duration::from_secs(1);
+/// Between two refusals of one tenant, and the longest that one is held back. Clients that ask again at once would otherwise take all processors for being refused.
+const REFUSAL_PAUSE: Duration = Duration::from_millis(2);
+const REFUSAL_DELAY_MAX: Duration = Duration::from_secs(1);
+
+/// What a tenant may have; `None` for any amount.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct Quota {
+    /// Bytes of live keys and their values.
+    pub bytes: Option<u64>,
+    /// Live keys.
+    pub keys: Option<u64>,
+    /// Requests a second, at each member.
+    pub rate: Option<u64>,
+}
+
+/// What a quota is of.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Resource {
+    /// [`Quota::bytes`].
+    Bytes,
+    /// [`Quota::keys`].
+    Keys,
+    /// [`Quota::rate`].
+    Rate,
+}
+
+impl Resource {
+    /// All, in the order of their numbers.
+    pub const ALL: [Self; 3] = [Self::Bytes, Self::Keys, Self::Rate];
+
+    /// In metrics and log lines.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        ["bytes", "keys", "rate"][self as usize]
+    }
+}
+
+/// An amount of data, or a change of it.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct Usage {
+    /// Of keys and values.
+    pub bytes: i64,
+    /// Keys.
+    pub keys: i64,
+}
+
+impl Usage {
+    /// Of one key.
+    #[must_use]
+    pub const fn of(key: &[u8], value: &[u8]) -> Self {
+        Self { bytes: (key.len() + value.len()) as i64, keys: 1 }
+    }
+
+    /// The larger of each figure.
+    #[must_use]
+    pub fn max(self, other: Self) -> Self {
+        Self { bytes: self.bytes.max(other.bytes), keys: self.keys.max(other.keys) }
+    }
+}
+
+impl Add for Usage {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self { bytes: self.bytes + other.bytes, keys: self.keys + other.keys }
+    }
+}
+
+impl Sub for Usage {
+    type Output = Self;
+
+    fn sub(self, other: Self) -> Self {
+        Self { bytes: self.bytes - other.bytes, keys: self.keys - other.keys }
+    }
+}
+
+/// One prefix with a quota.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct Tenant {
+    /// What it may have.
+    pub quota: Quota,
+    /// Requests that this member has let in.
+    pub admitted: u64,
+    /// Those that it has refused, by [`Resource`].
+    pub refused: [u64; 3],
+    used: Usage,
+    /// The revision since which `used` is not exact, until the keys are counted.
+    inexact_since: Option<i64>,
+    /// When the requests so far are paid for, at its rate.
+    paid_at: Duration,
+    last_refusal: Duration,
+}
+
+impl Tenant {
+    /// What it holds; `None` while that is counted.
+    #[must_use]
+    pub fn used(&self) -> Option<Usage> {
+        self.inexact_since.is_none().then_some(self.used)
+    }
+
+    /// When one more request would be paid for.
+    fn due(&self, now: Duration) -> Duration {
+        match self.quota.rate {
+            None => now,
+            Some(0) => Duration::MAX,
+            Some(rate) => self.paid_at.max(now) + Duration::from_nanos(1_000_000_000 / rate),
+        }
+    }
+
+    /// What does not grow always has room, so that whoever is beyond a quota can get back below it.
+    fn lacks(&self, growth: Usage, reserved: Usage, now: Duration) -> Option<Resource> {
+        let then = self.used + reserved + growth;
+        let exceeds = |amount, limit: Option<u64>| limit.is_some_and(|limit| i128::from(limit) < i128::from(amount));
+        if now + BURST < self.due(now) {
+            Some(Resource::Rate)
+        } else if growth.keys > 0 && exceeds(then.keys, self.quota.keys) {
+            Some(Resource::Keys)
+        } else {
+            (growth.bytes > 0 && exceeds(then.bytes, self.quota.bytes)).then_some(Resource::Bytes)
+        }
+    }
+}
+
+/// The tenants that a request touches, and the most by which it lets each grow.
+pub type Demand = BTreeMap<Bytes, Usage>;
+
+/// A request that is beyond a quota.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Exceeded {
+    /// Whose.
+    pub prefix: Bytes,
+    /// Of what.
+    pub resource: Resource,
+}
+
+/// Keys that are to be counted while writes go on.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Count {
+    /// Which.
+    pub prefix: Bytes,
+    /// At which revision.
+    pub revision: i64,
+    /// What the tenant was taken to hold then.
+    assumed: Usage,
+}
+
+/// All tenants, as one member has them.
+#[derive(Clone, Debug, Default)]
+pub struct Tenants {
+    by_prefix: BTreeMap<Bytes, Tenant>,
+    /// Room for writes that were let in and are not answered yet. It outlives a quota that is removed meanwhile.
+    reserved: Demand,
+    /// Of the changes that are told.
+    revision: i64,
+}
+
+impl Tenants {
+    /// All, by their prefixes.
+    #[must_use]
+    pub const fn all(&self) -> &BTreeMap<Bytes, Tenant> {
+        &self.by_prefix
+    }
+
+    /// Whether this prefix may get a quota.
+    #[must_use]
+    pub fn has_place_for(&self, prefix: &[u8]) -> bool {
+        self.by_prefix.len() < TENANTS_MAX || self.by_prefix.contains_key(prefix)
+    }
+
+    /// The prefixes of those that a key counts for, the longest first.
+    pub fn of(&self, key: &[u8]) -> impl Iterator<Item = &Bytes> {
+        let mut rest = (!key.starts_with(QUOTAS)).then_some(key);
+        core::iter::from_fn(move || {
+            loop {
+                let start = rest?;
+                let (before, _) = self.by_prefix.range::<[u8], _>((Unbounded, Included(start))).next_back()?;
+                let shared = &start[..before.iter().zip(start).take_while(|(one, other)| one == other).count()];
+                if shared.len() == before.len() {
+                    rest = shared.split_last().map(|(_, shorter)| shorter);
+                    return Some(before);
+                }
+                rest = Some(shared);
+            }
+        })
+    }
+
+    /// What is told next is of this revision.
+    pub const fn on_revision(&mut self, revision: i64) {
+        self.revision = revision;
+    }
+
+    /// A quota was set or removed.
+    pub fn on_quota(&mut self, prefix: &[u8], quota: Option<Quota>) {
+        let Some(quota) = quota else {
+            self.by_prefix.remove(prefix);
+            return;
+        };
+        let new = Tenant { inexact_since: Some(self.revision), ..Tenant::default() };
+        self.by_prefix.entry(Bytes::copy_from_slice(prefix)).or_insert(new).quota = quota;
+    }
+
+    /// A tenant's keys have changed by so much, or by about so much.
+    pub fn on_change(&mut self, prefix: &[u8], change: Usage, is_exact: bool) {
+        let Some(tenant) = self.by_prefix.get_mut(prefix) else { return };
+        tenant.used = tenant.used + change;
+        if !is_exact {
+            tenant.inexact_since = Some(self.revision);
+        }
+    }
+
+    /// Who has waited longest to be counted. One count may be under way at a time.
+    #[must_use]
+    pub fn next_count(&self) -> Option<Count> {
+        let waiting = self.by_prefix.iter().filter(|(_, tenant)| tenant.inexact_since.is_some());
+        let (prefix, tenant) = waiting.min_by_key(|(_, tenant)| tenant.inexact_since)?;
+        Some(Count { prefix: prefix.clone(), revision: self.revision, assumed: tenant.used })
+    }
+
+    /// A count has `found` so much. What has changed since stays on top of it.
+    pub fn on_counted(&mut self, count: &Count, found: Usage) {
+        let Some(tenant) = self.by_prefix.get_mut(&count.prefix) else { return };
+        tenant.used = tenant.used - count.assumed + found;
+        tenant.inexact_since.take_if(|since| *since <= count.revision);
+    }
+
+    /// Lets a request in at `now`, counted from any fixed moment, and reserves its room until [`Self::release`].
+    ///
+    /// # Errors
+    /// The first quota that it is beyond. Then it has cost no tenant anything.
+    pub fn admit(&mut self, demand: &Demand, now: Duration) -> Result<(), Exceeded> {
+        for (prefix, growth) in demand {
+            let reserved = self.reserved.get(prefix).copied().unwrap_or_default();
+            if let Some(resource) = self.by_prefix.get(prefix).and_then(|tenant| tenant.lacks(*growth, reserved, now)) {
+                return Err(Exceeded { prefix: prefix.clone(), resource });
+            }
+        }
+        for (prefix, growth) in demand {
+            self.reserve(prefix, *growth);
+            if let Some(tenant) = self.by_prefix.get_mut(prefix) {
+                tenant.paid_at = tenant.due(now);
+                tenant.admitted += 1;
+            }
+        }
+        Ok(())
+    }
+
+    /// A request that was let in is over.
+    pub fn release(&mut self, demand: &Demand) {
+        demand.iter().for_each(|(prefix, growth)| self.reserve(prefix, Usage::default() - *growth));
+    }
+
+    fn reserve(&mut self, prefix: &Bytes, more: Usage) {
+        let reserved = self.reserved.remove(prefix).unwrap_or_default() + more;
+        if reserved != Usage::default() {
+            self.reserved.insert(prefix.clone(), reserved);
+        }
+    }
+
+    /// Counts a refusal, and answers how long it is held back.
+    pub fn refuse(&mut self, exceeded: &Exceeded, now: Duration) -> Duration {
+        let Some(tenant) = self.by_prefix.get_mut(&exceeded.prefix) else { return Duration::ZERO };
+        tenant.refused[exceeded.resource as usize] += 1;
+        tenant.last_refusal = (tenant.last_refusal + REFUSAL_PAUSE).clamp(now, now + REFUSAL_DELAY_MAX);
+        tenant.last_refusal - now
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::vec::Vec;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const NOW: Duration = Duration::from_secs(100);
+
+    fn with(quota: Quota) -> Tenants {
+        let mut tenants = Tenants::default();
+        tenants.on_quota(b"a", Some(quota));
+        tenants
+    }
+
+    fn keys(keys: i64) -> Usage {
+        Usage { keys, bytes: 0 }
+    }
+
+    fn demand(count: i64) -> Demand {
+        Demand::from([("a".into(), keys(count))])
+    }
+
+    proptest! {
+        #[test]
+        fn a_key_counts_for_each_prefix_that_it_has(prefixes in prop::collection::btree_set("[abc]{0,3}", 0..20), key in "[abc]{1,4}") {
+            let mut tenants = Tenants::default();
+            prefixes.iter().for_each(|prefix| tenants.on_quota(prefix.as_bytes(), Some(Quota::default())));
+            let expected: Vec<_> = prefixes.iter().rev().filter(|prefix| key.starts_with(*prefix)).collect();
+            prop_assert_eq!(tenants.of(key.as_bytes()).collect::<Vec<_>>(), expected);
+        }
+    }
+
+    #[test]
+    fn a_rate_allows_the_requests_of_a_second_at_once_and_spreads_its_refusals() {
+        let mut tenants = with(Quota { rate: Some(10), ..Quota::default() });
+        let taken = [0, 300, 60_000].map(|millis| {
+            (0..50).filter(|_| tenants.admit(&demand(0), NOW + Duration::from_millis(millis)).is_ok()).count()
+        });
+        assert_eq!(taken, [10, 3, 10]);
+        let exceeded = with(Quota { rate: Some(0), ..Quota::default() }).admit(&demand(0), NOW).unwrap_err();
+        let delays: Vec<_> = (0..1_000).map(|_| tenants.refuse(&exceeded, NOW)).collect();
+        assert_eq!([delays[0], delays[1], delays[999]], [Duration::ZERO, REFUSAL_PAUSE, REFUSAL_DELAY_MAX]);
+    }
+
+    #[test]
+    fn room_is_reserved_until_a_request_is_over() {
+        let mut tenants = with(Quota { keys: Some(3), ..Quota::default() });
+        assert_eq!([2, 2, 1, 0].map(|count| tenants.admit(&demand(count), NOW).is_ok()), [true, false, true, true]);
+        tenants.release(&demand(2));
+        assert_eq!(tenants.admit(&demand(2), NOW), Ok(()));
+    }
+
+    #[test]
+    fn a_count_keeps_what_changed_meanwhile_and_is_repeated_after_an_estimate() {
+        for (is_exact, expected) in [(true, Some(keys(42))), (false, None)] {
+            let mut tenants = with(Quota::default());
+            tenants.on_change(b"a", keys(5), true);
+            let count = tenants.next_count().unwrap();
+            tenants.on_revision(1);
+            tenants.on_change(b"a", keys(2), is_exact);
+            tenants.on_counted(&count, keys(40));
+            assert_eq!((tenants.all()[&count.prefix].used(), tenants.next_count().is_none()), (expected, is_exact));
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! `quota`: what the keys of a prefix may take.
+
+use bytes::Bytes;
+use clap::{Args, Subcommand};
+use detcd_core::tenant::{QUOTAS, Quota};
+use detcd_io::codec::quota::encode;
+use detcd_proto::detcdpb::{PrefixQuota, QuotasRequest};
+use detcd_proto::etcdserverpb as pb;
+
+use super::Context;
+use crate::client::Client;
+use crate::command_line::Word;
+use crate::failure::{Exit, Outcome};
+use crate::output::json::{self, Object};
+use crate::output::{table, text};
+
+/// Quotas by key prefix, so that many teams can share one cluster.
+#[derive(Subcommand)]
+pub(super) enum Quotas {
+    /// Sets limits of a prefix. Those that are not named stay.
+    Set(Set),
+    /// Lists the prefixes that have a quota, and what they hold.
+    List,
+    /// Takes the quota of a prefix away. Its keys stay.
+    #[command(alias = "delete")]
+    Remove { prefix: Word },
+}
+
+#[derive(Args)]
+pub(super) struct Set {
+    prefix: Word,
+    /// Bytes of keys and values, without history: 500MB, 1.5GiB, or none.
+    #[arg(long, value_parser = limit, required_unless_present_any = ["keys", "rate"])]
+    bytes: Option<Limit>,
+    /// Keys: 10000, 10k, or none.
+    #[arg(long, value_parser = limit)]
+    keys: Option<Limit>,
+    /// Requests a second at each member, or none.
+    #[arg(long, value_parser = limit)]
+    rate: Option<Limit>,
+}
+
+#[derive(Clone, Copy)]
+struct Limit(Option<u64>);
+
+impl Quotas {
+    pub(super) async fn run(self, context: &Context) -> Outcome {
+        let client = context.client().await?;
+        match self {
+            Self::List => print(context, &list(&client).await?),
+            Self::Set(Set { prefix, bytes, keys, rate }) => {
+                let old = list(&client).await?.into_iter().find(|old| old.prefix == prefix.0).unwrap_or_default();
+                let or = |new: Option<Limit>, old| new.map_or(old, |new| new.0);
+                let quota = Quota {
+                    bytes: or(bytes, old.max_bytes),
+                    keys: or(keys, old.max_keys),
+                    rate: or(rate, old.max_rate),
+                };
+                let put = pb::PutRequest { key: key(&prefix), value: encode(quota).into(), ..Default::default() };
+                let response = client.call(put).await?;
+                context
+                    .printer
+                    .answer()
+                    .line(format!("Quota of {} set", text::quoted(&prefix.0)))
+                    .message(&response)
+                    .print()
+            }
+            Self::Remove { prefix } => {
+                let response = client.call(pb::DeleteRangeRequest { key: key(&prefix), ..Default::default() }).await?;
+                let name = text::quoted(&prefix.0);
+                if response.deleted == 0 {
+                    return Err(Exit::ERROR.because(format!("{name} has no quota")).hint("see detcdctl quota list"));
+                }
+                context.printer.answer().line(format!("Quota of {name} removed")).message(&response).print()
+            }
+        }
+    }
+}
+
+fn key(prefix: &Word) -> Bytes {
+    [QUOTAS, &prefix.0[..]].concat().into()
+}
+
+async fn list(client: &Client) -> Outcome<Vec<PrefixQuota>> {
+    match client.call(QuotasRequest {}).await {
+        Err(error) if error.is_unimplemented() => Err(Exit::ERROR
+            .because("this member keeps no quotas")
+            .hint("it runs etcd or an earlier detcd: name another one in --endpoints")),
+        answer => Ok(answer?.quotas),
+    }
+}
+
+fn print(context: &Context, quotas: &[PrefixQuota]) -> Outcome {
+    const HEAD: [&str; 6] = ["bytes", "max bytes", "keys", "max keys", "max rate", "prefix"];
+    let row = |quota: &PrefixQuota| {
+        let size = |bytes: Option<u64>, absent: &str| bytes.map_or_else(|| absent.to_owned(), text::size);
+        vec![
+            size(quota.bytes, "counting"),
+            size(quota.max_bytes, "none"),
+            number(quota.keys, "counting"),
+            number(quota.max_keys, "none"),
+            number(quota.max_rate, "none"),
+            text::one_line(&quota.prefix),
+        ]
+    };
+    let object = |PrefixQuota { prefix, max_bytes, max_keys, max_rate, bytes, keys }: &PrefixQuota| {
+        let figures = [
+            ("bytes", bytes),
+            ("max_bytes", max_bytes),
+            ("keys", keys),
+            ("max_keys", max_keys),
+            ("max_rate", max_rate),
+        ];
+        let named = Object::default().with_text("prefix", &text::one_line(prefix));
+        figures.into_iter().fold(named, |object, (name, figure)| object.with(name, number(*figure, "null")))
+    };
+    let rows: Vec<_> = quotas.iter().map(row).collect();
+    let answer = context.printer.answer().line(table::bare(&HEAD, &rows).trim_end());
+    answer.table(|| table::boxed(&HEAD, &rows)).json(|| json::array(quotas.iter().map(object))).print()
+}
+
+fn number(figure: Option<u64>, absent: &str) -> String {
+    figure.map_or_else(|| absent.to_owned(), |figure| figure.to_string())
+}
+
+fn limit(text: &str) -> Result<Limit, &'static str> {
+    const WRONG: &str = "write a whole number, a number with k, M, G, T, Ki, Mi, Gi or Ti, or none";
+    let text = text.to_ascii_lowercase().replace([' ', '_'], "");
+    if text == "none" {
+        return Ok(Limit(None));
+    }
+    let (digits, unit) =
+        text.split_at(text.find(|letter: char| !letter.is_ascii_digit() && letter != '.').unwrap_or(text.len()));
+    let unit = unit.trim_end_matches("/s").trim_end_matches('b');
+    // Without a unit a point may stand between thousands.
+    if unit.is_empty() {
+        return Ok(Limit(Some(digits.parse().map_err(|_| WRONG)?)));
+    }
+    let (letter, base) = unit.strip_suffix('i').map_or((unit, 1000_f64), |letter| (letter, 1024.0));
+    let (_, power) = ["k", "m", "g", "t"].into_iter().zip(1..).find(|(name, _)| *name == letter).ok_or(WRONG)?;
+    Ok(Limit(Some((digits.parse::<f64>().map_err(|_| WRONG)? * base.powi(power)).round() as u64)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limits_are_read_as_people_write_them() {
+        for (text, expected) in
+            [("0", 0), ("10_000", 10_000), ("1.5 GiB", 3 << 29), ("500mb", 500_000_000), ("2k/s", 2_000)]
+        {
+            assert_eq!(limit(text).unwrap().0, Some(expected), "{text}");
+        }
+        for text in ["", "-1", "1,5G", "1.000", "k", "3x"] {
+            assert!(limit(text).is_err(), "{text}");
+        }
+    }
+}

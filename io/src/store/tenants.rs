@@ -1,0 +1,199 @@
+//! What tenants hold. It follows each entry that is applied; what was there before a quota, or before a start, is counted in the background.
+//!
+//! Nothing of it is stored. Invariant: without a quota no lock is taken and no row is read for it.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard};
+
+use bytes::Bytes;
+use detcd_core::apply::{Outcome, Write};
+use detcd_core::ids::Revision;
+use detcd_core::mvcc::key_range::KeyRange;
+use detcd_core::mvcc::{KeyValue, Scan, View as _};
+use detcd_core::tenant::{Count, QUOTAS, Quota, TENANTS_MAX, Tenants, Usage};
+use tokio::sync::Notify;
+
+use super::backend::Backend;
+use super::{ReadView, Store};
+use crate::codec::quota;
+use crate::fault::Fault;
+use crate::stats::slow::excerpt;
+
+/// Rows that are read in one turn, of apply or of a count.
+const ROWS_MAX: usize = 256;
+
+#[derive(Debug, Default)]
+pub(super) struct TenantState {
+    is_any: AtomicBool,
+    tenants: Mutex<Tenants>,
+    /// Rings when somebody may have to be counted.
+    inexact: Notify,
+}
+
+/// What one entry means to tenants.
+#[derive(Debug, Default)]
+pub(crate) struct TenantChanges {
+    /// Values of quotas, by prefix.
+    quotas: Vec<(Bytes, Option<Bytes>)>,
+    usage: BTreeMap<Bytes, Usage>,
+    /// Whether more rows were replaced than could be read.
+    is_estimated: bool,
+}
+
+/// A key that is written, and its value unless it is deleted.
+fn written(write: &Write) -> Option<(&Bytes, Option<&Bytes>)> {
+    match write {
+        Write::Row { kv, .. } => Some((&kv.key, Some(&kv.value))),
+        Write::Tombstone { key, .. } => Some((key, None)),
+        _ => None,
+    }
+}
+
+impl<B: Backend> ReadView<B> {
+    /// Of an outcome that is not absorbed yet.
+    pub(crate) fn tenant_changes(&self, outcome: &Outcome) -> Result<Option<TenantChanges>, Fault> {
+        let writes = || outcome.writes.iter().filter_map(written);
+        let quotas = writes().filter(|(key, _)| key.starts_with(QUOTAS));
+        let quotas: Vec<_> = quotas.map(|(key, value)| (key.slice(QUOTAS.len()..), value.cloned())).collect();
+        if quotas.is_empty() && !self.store.has_tenants() {
+            return Ok(None);
+        }
+        let (mut changes, mut keys) = (TenantChanges { quotas, ..TenantChanges::default() }, BTreeMap::new());
+        let (tenants, mut replaced) = (self.store.tenants(), 0);
+        for ((key, value), event) in writes().zip(&outcome.events) {
+            for prefix in tenants.of(key) {
+                changes.usage.entry(prefix.clone()).or_default();
+                replaced += usize::from(event.prev.is_some());
+                changes.is_estimated = ROWS_MAX < replaced;
+                // A transaction may write a key twice. Deletes that are too many are left to a count.
+                if !changes.is_estimated || value.is_some() {
+                    let prev = event.prev.filter(|_| !changes.is_estimated);
+                    keys.entry((prefix.clone(), key)).or_insert((prev, None)).1 = value;
+                }
+            }
+        }
+        drop(tenants);
+        for ((prefix, key), (prev, value)) in keys {
+            let before = prev.map(|prev| self.row(prev)).transpose()?.map(|row| Usage::of(key, &row.value));
+            let sum = changes.usage.entry(prefix).or_default();
+            *sum = *sum + value.map(|value| Usage::of(key, value)).unwrap_or_default() - before.unwrap_or_default();
+        }
+        Ok(Some(changes))
+    }
+
+    /// Shows the next rows of a prefix, and answers where to go on.
+    fn step(
+        &self,
+        prefix: &[u8],
+        revision: i64,
+        after: Option<&[u8]>,
+        mut visit: impl FnMut(KeyValue),
+    ) -> Result<Option<Bytes>, Fault> {
+        let (span, at) = (KeyRange::of_prefix(prefix), Revision::end_of(revision));
+        let chunk = self.keys(&Scan { span: &span, at, after, keys_max: ROWS_MAX, visits_max: ROWS_MAX });
+        chunk.keys.iter().try_for_each(|key| self.row(key.facts.modified).map(&mut visit))?;
+        Ok(chunk.resume)
+    }
+}
+
+impl<B: Backend> Store<B> {
+    /// Whether there is any quota.
+    #[must_use]
+    pub fn has_tenants(&self) -> bool {
+        self.shared.tenants.is_any.load(Ordering::Acquire)
+    }
+
+    /// The tenants. Apply waits while this is held.
+    pub fn tenants(&self) -> MutexGuard<'_, Tenants> {
+        self.shared.tenants.tenants.lock().expect("a panic ends the process")
+    }
+
+    /// Reads the quotas, while nothing is applied.
+    pub(crate) fn load_tenants(&self) -> Result<(), Fault> {
+        let mut after = None;
+        loop {
+            let mut changes = TenantChanges::default();
+            let take = |kv: KeyValue| changes.quotas.push((kv.key.slice(QUOTAS.len()..), Some(kv.value)));
+            after = self.view().step(QUOTAS, self.current(), after.as_deref(), take)?;
+            self.follow_tenants(changes);
+            if after.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Once the entry is absorbed.
+    pub(crate) fn follow_tenants(&self, changes: TenantChanges) {
+        let (revision, mut tenants) = (self.current(), self.tenants());
+        tenants.on_revision(revision);
+        changes.usage.iter().for_each(|(prefix, change)| tenants.on_change(prefix, *change, !changes.is_estimated));
+        for (prefix, value) in &changes.quotas {
+            // A member that runs etcd takes any value.
+            let quota = value.as_ref().and_then(|value| {
+                let warn = |error: &String| {
+                    tracing::warn!(
+                        prefix = excerpt(prefix),
+                        error,
+                        hint = "set it again, or remove it, by detcdctl quota",
+                        "a quota does not count"
+                    )
+                };
+                check_quota(&tenants, prefix, value).inspect_err(warn).ok()
+            });
+            tenants.on_quota(prefix, quota);
+        }
+        self.shared.tenants.is_any.store(!tenants.all().is_empty(), Ordering::Release);
+        if changes.is_estimated || !changes.quotas.is_empty() {
+            self.shared.tenants.inexact.notify_one();
+        }
+    }
+
+    /// Counts whoever needs it, without end unless the store fails.
+    pub async fn count_tenants(&self) -> Fault {
+        loop {
+            let next = self.tenants().next_count();
+            match next {
+                None => self.shared.tenants.inexact.notified().await,
+                Some(count) => {
+                    if let Err(fault) = self.count_tenant(&count).await {
+                        return fault;
+                    }
+                }
+            }
+        }
+    }
+
+    /// A count that a compaction overtakes is given up, and so begun again.
+    async fn count_tenant(&self, count: &Count) -> Result<(), Fault> {
+        let (mut found, mut after) = (Usage::default(), None);
+        loop {
+            tokio::task::yield_now().await;
+            let step = self.view().step(&count.prefix, count.revision, after.as_deref(), |kv| {
+                if !kv.key.starts_with(QUOTAS) {
+                    found = found + Usage::of(&kv.key, &kv.value);
+                }
+            });
+            if count.revision < self.compacted() {
+                return Ok(());
+            }
+            after = step?;
+            if after.is_none() {
+                self.tenants().on_counted(count, found);
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// The quota that a prefix gets by this value.
+///
+/// # Errors
+/// Why it gets none.
+pub fn check_quota(tenants: &Tenants, prefix: &[u8], value: &[u8]) -> Result<Quota, String> {
+    if tenants.has_place_for(prefix) {
+        quota::decode(value)
+    } else {
+        Err(format!("there are {TENANTS_MAX} quotas already"))
+    }
+}

@@ -1,0 +1,215 @@
+//! Where a request meets the quotas of [tenants](detcd_core::tenant): before it is proposed, or read for.
+//!
+//! Invariant: nobody spends a tenant's quota on what they have no right to, and only administrators change quotas.
+
+use std::sync::Mutex;
+
+use bytes::Bytes;
+use detcd_core::apply::permit::{self, Action};
+use detcd_core::command::{Command, DeleteRangeRequest, Op, PutRequest, TxnRequest};
+use detcd_core::mvcc::key_range::KeyRange;
+use detcd_core::mvcc::{ReadPoint, View as _};
+use detcd_core::reply::Rejected;
+use detcd_core::tenant::{Demand, Exceeded, QUOTAS, Resource, Usage};
+use detcd_io::clock::Instant;
+use detcd_io::handle::ProposeError;
+use detcd_io::stats::slow::excerpt;
+use detcd_io::store::Store;
+use detcd_io::store::backend::Backend;
+use detcd_io::store::tenants::check_quota;
+use tonic::Status;
+
+use crate::auth::Caller;
+use crate::context::ServerContext;
+use crate::log::repeats::Repeats;
+use crate::status;
+use crate::timeline::Phase;
+
+/// Different refusals that the log tells in a while.
+const TOLD_MAX: usize = 32;
+
+/// What a member keeps for letting requests in.
+#[derive(Debug)]
+pub(crate) struct Admission {
+    /// From when rates are timed.
+    began: Instant,
+    told: Mutex<Repeats<(Bytes, &'static str)>>,
+}
+
+impl Default for Admission {
+    fn default() -> Self {
+        Self { began: Instant::now(), told: Mutex::new(Repeats::new(TOLD_MAX)) }
+    }
+}
+
+/// Room for what a request writes, until it is dropped.
+pub(crate) struct Reservation<'a, B: Backend>(&'a Store<B>, Demand);
+
+impl<B: Backend> Drop for Reservation<'_, B> {
+    fn drop(&mut self) {
+        self.0.tenants().release(&self.1);
+    }
+}
+
+/// A request, or an operation in one.
+#[derive(Clone, Copy)]
+enum Part<'a> {
+    Read(&'a [u8]),
+    Put(&'a PutRequest),
+    Delete(&'a DeleteRangeRequest),
+    Txn(&'a TxnRequest),
+}
+
+impl<'a> Part<'a> {
+    fn of(action: Action<'a>) -> Self {
+        match action {
+            Action::Range(range) => Self::Read(&range.key),
+            Action::Apply(Command::Put(put)) => Self::Put(put),
+            Action::Apply(Command::DeleteRange(delete)) => Self::Delete(delete),
+            Action::Apply(Command::Txn(txn)) | Action::ReadTxn(txn) => Self::Txn(txn),
+            other => unreachable!("only requests for keys have tenants, not {other:?}"),
+        }
+    }
+
+    fn all(ops: &'a [Op]) -> impl Iterator<Item = Self> {
+        ops.iter().filter_map(|op| match op {
+            Op::Range(range) => Some(Self::Read(&range.key)),
+            Op::Put(put) => Some(Self::Put(put)),
+            Op::DeleteRange(delete) => Some(Self::Delete(delete)),
+            Op::Txn(txn) => Some(Self::Txn(txn)),
+            Op::Empty => None,
+        })
+    }
+
+    /// Where there is no quota, a delete of all keys takes none away.
+    fn changes_quotas(self, are_any: bool) -> bool {
+        match self {
+            Self::Read(_) => false,
+            Self::Put(put) => put.key.starts_with(QUOTAS),
+            Self::Delete(DeleteRangeRequest { key, range_end, .. }) => {
+                are_any && (key.starts_with(QUOTAS) || KeyRange::parse(key, range_end).contains(QUOTAS))
+            }
+            Self::Txn(txn) => {
+                Self::all(&txn.success).chain(Self::all(&txn.failure)).any(|part| part.changes_quotas(are_any))
+            }
+        }
+    }
+}
+
+impl<B: Backend> ServerContext<B> {
+    /// Lets a valid request for keys in, or refuses it by etcd's error for a full store or for too many requests.
+    pub(crate) async fn admit(
+        &self,
+        caller: &Caller,
+        action: Action<'_>,
+    ) -> Result<Option<Reservation<'_, B>>, Status> {
+        if !self.store().has_tenants() && !Part::of(action).changes_quotas(false) {
+            return Ok(None);
+        }
+        // Boxed, so that a cluster without quotas does not pay with a larger future for every request.
+        Box::pin(self.admit_to_tenants(caller, action)).await
+    }
+
+    async fn admit_to_tenants(
+        &self,
+        caller: &Caller,
+        action: Action<'_>,
+    ) -> Result<Option<Reservation<'_, B>>, Status> {
+        let (request, mut is_up_to_date) = (Part::of(action), false);
+        if request.changes_quotas(true) {
+            self.administrator(caller.clone()).await?;
+        }
+        loop {
+            let demand = self.demand(request)?;
+            if demand.is_empty() {
+                return Ok(None);
+            }
+            let info = self.identify(caller).await.map_err(|why| status::status(status::rejected(why)))?;
+            if permit::check(&self.store().view(), &info, action).is_err() {
+                // It is refused on its usual way.
+                return Ok(None);
+            }
+            let admitted = self.store().tenants().admit(&demand, self.admission().began.elapsed());
+            match admitted {
+                Ok(()) => return Ok(Some(Reservation(self.store(), demand))),
+                Err(exceeded) if is_up_to_date || exceeded.resource == Resource::Rate => {
+                    return Err(self.refuse(caller, &exceeded).await);
+                }
+                // The client may just have made room, at another member.
+                Err(_) => self.read_barrier(caller).await?,
+            }
+            is_up_to_date = true;
+        }
+    }
+
+    /// A range counts where it begins, so that a busy tenant does not hold up those who read across all.
+    fn demand(&self, part: Part<'_>) -> Result<Demand, Status> {
+        let touched = |key: &[u8]| {
+            Demand::from_iter(self.store().tenants().of(key).map(|prefix| (prefix.clone(), Usage::default())))
+        };
+        match part {
+            Part::Read(key) => Ok(touched(key)),
+            Part::Delete(delete) => Ok(touched(&delete.key)),
+            Part::Put(put) => {
+                if let Some(prefix) = put.key.strip_prefix(QUOTAS) {
+                    let checked = check_quota(&self.store().tenants(), prefix, &put.value);
+                    checked.map_err(|cause| Status::invalid_argument(format!("detcd: invalid quota: {cause}")))?;
+                }
+                let mut demand = touched(&put.key);
+                if !demand.is_empty() {
+                    let growth = self.growth(put);
+                    demand.values_mut().for_each(|usage| *usage = growth);
+                }
+                Ok(demand)
+            }
+            Part::Txn(txn) => {
+                let sum = |ops| {
+                    Part::all(ops).try_fold(Demand::new(), |sum, part| {
+                        self.demand(part).map(|more| merge(sum, more, |one, other| one + other))
+                    })
+                };
+                let compared = txn.compare.iter().flat_map(|compare| touched(&compare.key)).collect();
+                Ok(merge(merge(compared, sum(&txn.success)?, Usage::max), sum(&txn.failure)?, Usage::max))
+            }
+        }
+    }
+
+    fn growth(&self, put: &PutRequest) -> Usage {
+        let view = self.store().view();
+        // A row that cannot be read gives no room back. If that is damage, apply meets it, too.
+        let row = view.key_at(&put.key, ReadPoint::now(&view).at).and_then(|found| view.row(found.modified).ok());
+        let before = row.map(|row| Usage::of(&row.key, &row.value)).unwrap_or_default();
+        (Usage::of(&put.key, &put.value) - before).max(Usage::default())
+    }
+
+    async fn refuse(&self, caller: &Caller, exceeded: &Exceeded) -> Status {
+        let (Admission { began, told }, resource) = (self.admission(), exceeded.resource.name());
+        if told.lock().expect("a panic ends the process").may_tell((exceeded.prefix.clone(), resource)) {
+            let hint = "detcdctl quota list shows what it has; quota set gives it more";
+            tracing::warn!(prefix = excerpt(&exceeded.prefix), resource, hint, "a prefix has reached its quota");
+        }
+        let delay = self.store().tenants().refuse(exceeded, began.elapsed());
+        caller.enter(Phase::Quota);
+        tokio::time::sleep(delay).await;
+        status::status(match exceeded.resource {
+            Resource::Rate => status::unanswered(ProposeError::TooManyRequests),
+            Resource::Bytes | Resource::Keys => status::rejected(Rejected::NoSpace),
+        })
+    }
+}
+
+fn merge(mut all: Demand, more: Demand, join: fn(Usage, Usage) -> Usage) -> Demand {
+    for (prefix, growth) in more {
+        all.entry(prefix).and_modify(|own| *own = join(*own, growth)).or_insert(growth);
+    }
+    all
+}
+
+/// Counts what tenants hold, as long as the member runs.
+pub(crate) async fn count<B: Backend>(member: ServerContext<B>) {
+    tokio::select! {
+        biased;
+        () = member.driver().stopped() => {}
+        fault = member.store().count_tenants() => drop(member.fail(fault)),
+    }
+}

@@ -1,0 +1,80 @@
+//! Every member knows what each prefix with a quota holds, whatever was done to its keys.
+
+use std::time::{Duration, Instant};
+
+use detcd_io::entropy::Entropy;
+use detcd_proto::etcdserverpb as pb;
+use futures_util::future::join_all;
+use pb::request_op::Request::{self, RequestDeleteRange, RequestPut};
+
+use super::{Cluster, Node};
+
+const PREFIXES: [&str; 3] = ["", "a/", "a/1"];
+
+fn put(number: u64, bytes: u64) -> Request {
+    RequestPut(pb::PutRequest {
+        key: format!("a/{number}").into(),
+        value: vec![0; bytes as usize].into(),
+        ..Default::default()
+    })
+}
+
+fn delete_from(number: u64) -> Request {
+    RequestDeleteRange(pb::DeleteRangeRequest {
+        key: format!("a/{number}").into(),
+        range_end: "\0".into(),
+        prev_kv: false,
+    })
+}
+
+async fn txn(node: &Node, ops: impl IntoIterator<Item = Request>) -> Result<(), tonic::Status> {
+    let success = ops.into_iter().map(|op| pb::RequestOp { request: Some(op) }).collect();
+    node.kv().txn(pb::TxnRequest { success, ..Default::default() }).await.map(drop)
+}
+
+async fn assert_counted(node: &Node) {
+    let all = pb::RangeRequest { key: "a".into(), range_end: "b".into(), ..Default::default() };
+    let (kvs, began) = (node.kv().range(all).await.unwrap().into_inner().kvs, Instant::now());
+    for prefix in PREFIXES {
+        let sizes =
+            kvs.iter().filter(|kv| kv.key.starts_with(prefix.as_bytes())).map(|kv| kv.key.len() + kv.value.len());
+        for (resource, used) in [("keys", sizes.clone().count()), ("bytes", sizes.sum())] {
+            let line = format!("etcd_server_prefix_used{{prefix=\"{prefix}\",resource=\"{resource}\"}} {used}\n");
+            while !node.home.get(node.home.client_port, "/metrics").contains(&line) {
+                assert!(began.elapsed() < Duration::from_secs(30), "no {line}");
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn usage_follows_writes_large_deletes_and_restarts() {
+    let (mut cluster, mut dice) = (Cluster::of(3).await, Entropy::seeded(1));
+    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    for round in 0..12 {
+        let node = &cluster.nodes[leader];
+        txn(node, (0..100).map(|at| put(round * 70 + at, dice.draw(0, 50)))).await.unwrap();
+        if let Some(prefix) = PREFIXES.get(round as usize) {
+            node.put(&format!("/_detcd/quota/{prefix}"), "{}").await;
+        }
+        // A delete without an end is the one way to write a key twice in one revision.
+        txn(node, [put(98, 9), delete_from(97), put(99, dice.draw(0, 50))]).await.unwrap();
+    }
+    assert_counted(&cluster.nodes[follower]).await;
+    cluster.nodes[follower].signal(nix::sys::signal::Signal::SIGTERM);
+    cluster.nodes[follower].ended();
+    txn(&cluster.nodes[leader], [delete_from(15)]).await.unwrap();
+    cluster.nodes[follower].start().await;
+    for node in &cluster.nodes {
+        assert_counted(node).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_at_the_same_time_do_not_get_beyond_a_quota() {
+    let cluster = Cluster::of(1).await;
+    cluster.nodes[0].put("/_detcd/quota/a/", r#"{"keys":10}"#).await;
+    let answers = join_all((0..100).map(|number| txn(&cluster.nodes[0], [put(number, 1)]))).await;
+    assert!((1..=10).contains(&answers.iter().flatten().count()), "{answers:?}");
+}
