@@ -179,19 +179,25 @@ impl Default for ServiceCounters {
     }
 }
 
-/// Counts a proposal as pending until it is answered, or its client gives up.
-struct Pending<'a>(&'a AtomicU64);
+/// Counts a proposal as pending, and then as failed unless it was applied: also when its client gives up.
+struct Pending<'a> {
+    counts: &'a ServiceCounters,
+    is_applied: bool,
+}
 
 impl<'a> Pending<'a> {
-    fn count(pending: &'a AtomicU64) -> Self {
-        pending.fetch_add(1, Ordering::Relaxed);
-        Self(pending)
+    fn count(counts: &'a ServiceCounters) -> Self {
+        counts.proposals_pending.fetch_add(1, Ordering::Relaxed);
+        Self { counts, is_applied: false }
     }
 }
 
 impl Drop for Pending<'_> {
     fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
+        self.counts.proposals_pending.fetch_sub(1, Ordering::Relaxed);
+        if !self.is_applied {
+            self.counts.proposals_failed.fetch_add(1, Ordering::Relaxed);
+        }
     }
 }
 
@@ -466,8 +472,7 @@ impl<B: Backend> ServerContext<B> {
         proposing: impl Future<Output = Result<Applied, ProposeError>>,
         leaderless: &AtomicBool,
     ) -> Result<Applied, Status> {
-        let counts = &self.inner.counts;
-        let _pending = Pending::count(&counts.proposals_pending);
+        let mut pending = Pending::count(&self.inner.counts);
         let began = Instant::now();
         let waited = tokio::time::timeout(self.inner.limits.timeout, proposing).await;
         let answer = match waited {
@@ -477,9 +482,7 @@ impl<B: Backend> ServerContext<B> {
             Err(_) if leaderless.load(Ordering::Relaxed) => Err(Refused::DeadlineExceeded.into()),
             Err(_) => Err(self.why_late(began).into()),
         };
-        answer.inspect_err(|_| {
-            counts.proposals_failed.fetch_add(1, Ordering::Relaxed);
-        })
+        answer.inspect(|_| pending.is_applied = true)
     }
 
     /// Why a proposal that began then has no answer yet, as far as this member can tell.

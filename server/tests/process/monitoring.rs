@@ -5,7 +5,7 @@ use detcd_proto::etcdserverpb as pb;
 use crate::member::Home;
 
 /// What a scrape says of one series.
-fn value(scrape: &str, series: &str) -> Option<f64> {
+pub(crate) fn value(scrape: &str, series: &str) -> Option<f64> {
     let line = scrape.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
     line.and_then(|text| text.parse().ok())
 }

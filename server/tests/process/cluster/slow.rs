@@ -22,3 +22,16 @@ async fn a_put_that_waits_for_a_frozen_member_names_the_other_members() {
         assert!(line.contains(part), "{line}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_proposal_whose_client_gives_up_counts_as_failed() {
+    let mut cluster = Cluster::of(2).await;
+    cluster.nodes[1].kill();
+    let home = &cluster.nodes[0].home;
+    let failed =
+        || crate::monitoring::value(&home.get(home.client_port, "/metrics"), "etcd_server_proposals_failed_total");
+    let before = failed();
+    home.request(home.client_port, "POST /v3/kv/put", "Grpc-Timeout: 1S\r\n", br#"{"key":"YQ=="}"#);
+    home.logs(r#""phases":"unanswered "#).await;
+    assert!(before < failed());
+}
