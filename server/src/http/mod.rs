@@ -2,10 +2,11 @@
 //!
 //! Paths, bodies and status codes are etcd's (`docs/protocol/http.md`). A gRPC request to a method that does not exist is answered in gRPC's way.
 //!
-//! Beside this file: [`access`] (which pages and hosts may ask), [`paths`] (what is answered before a path is looked up), [`vars`] (`/debug/vars`).
+//! Beside this file: [`access`] (which pages and hosts may ask), [`paths`] (what is answered before a path is looked up), [`status_page`], [`vars`] (`/debug/vars`).
 
 pub(crate) mod access;
 pub(crate) mod paths;
+mod status_page;
 mod vars;
 
 use std::fmt::Write as _;
@@ -17,7 +18,7 @@ use axum::extract::{self, RawQuery, State};
 use axum::http::header::{ALLOW, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
 use axum::middleware::{self, Next};
-use axum::routing::any;
+use axum::routing::{any, get};
 use detcd_core::command::{AlarmKind, RangeRequest};
 use detcd_io::store::backend::Backend;
 use detcd_server::auth::Caller;
@@ -105,6 +106,7 @@ async fn no_grpc(request: Request<Body>) -> Response<Body> {
 /// What a port has that was asked for with `--listen-metrics-urls`.
 pub(crate) fn metrics_router<B: Backend>(member: ServerContext<B>, metrics: Metrics) -> Router {
     monitoring_paths()
+        .route("/", get(status_page::page::<B>).fallback(no_path))
         .with_state(Client { member, metrics })
         .fallback(no_path)
         .layer(middleware::from_fn(|request, next| answered_early(request, next, Port::Metrics)))
@@ -233,12 +235,15 @@ async fn variables<B: Backend>(State(client): State<Client<B>>, method: Method) 
 
 /// The name of a raised alarm that is not excluded.
 fn alarm<B: Backend>(member: &ServerContext<B>, excluded: &[&str]) -> Option<&'static str> {
-    let name = |kind| match kind {
+    member.store().alarms().iter().map(|alarm| alarm_name(alarm.kind)).find(|name| !excluded.contains(name))
+}
+
+const fn alarm_name(kind: AlarmKind) -> &'static str {
+    match kind {
         AlarmKind::NoSpace => "NOSPACE",
         AlarmKind::Corrupt => "CORRUPT",
         AlarmKind::None | AlarmKind::Unknown(_) => "UNKNOWN",
-    };
-    member.store().alarms().iter().map(|alarm| name(alarm.kind)).find(|name| !excluded.contains(name))
+    }
 }
 
 /// Reads at most one key, as a client would.

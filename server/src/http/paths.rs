@@ -58,10 +58,10 @@ fn clean(path: &str) -> Option<String> {
     (clean != path).then_some(clean)
 }
 
-/// A location as text of a page.
-fn escaped(location: &str) -> String {
+/// As text of a page.
+pub(super) fn escaped(plain: &str) -> String {
     let mut text = String::new();
-    for character in location.chars() {
+    for character in plain.chars() {
         match character {
             '&' => text.push_str("&amp;"),
             '<' => text.push_str("&lt;"),

@@ -4,6 +4,7 @@
 //! count but the request's timeline and the two bodies that are looked into. The number of series is bounded: the methods are a table, and of clients' versions only so many are told apart.
 
 mod body;
+mod slowest;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -18,6 +19,7 @@ use detcd_server::timeline::Timeline;
 
 use self::Kind::{BidiStream, ServerStream, Unary};
 use self::body::{CountedRequest, CountedResponse};
+use self::slowest::{SlowRequest, Slowest};
 use super::families::{Families, SECONDS};
 use crate::traces::{Sampled, Traced, Tracer};
 
@@ -166,6 +168,7 @@ pub(crate) struct Rpcs {
     sent_bytes: AtomicU64,
     /// A single request that takes longer is told in the log.
     slow: Duration,
+    pub(crate) slowest: Slowest,
     pub(super) tracer: Option<Arc<Tracer>>,
 }
 
@@ -199,6 +202,7 @@ impl Rpcs {
             received_bytes: AtomicU64::new(0),
             sent_bytes: AtomicU64::new(0),
             slow,
+            slowest: Slowest::new(),
             tracer: None,
         }
     }
@@ -336,7 +340,15 @@ impl Call {
             let (time, timeline) = (self.began..self.began + took, self.timeline.clone());
             tracer.record(Traced { sampled, path, code: (code as i32).into(), time, timeline });
         }
-        if kind == Unary && took > self.rpcs.slow && !self.timeline.is_held_back() {
+        if kind != Unary || self.timeline.is_held_back() {
+            return;
+        }
+        // Locks and elections wait on purpose.
+        if !path.starts_with("/v3") {
+            let (ended, timeline) = (self.began + took, self.timeline.clone());
+            self.rpcs.slowest.offer(SlowRequest { path, result: CODES[code], took, ended, timeline });
+        }
+        if took > self.rpcs.slow {
             let (phases, hint) = self.timeline.explain(self.began + took);
             let remote = self.timeline.client().map(|address| address.to_string());
             // As etcd's line is called.

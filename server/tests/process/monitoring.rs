@@ -2,7 +2,7 @@
 
 use detcd_proto::etcdserverpb as pb;
 
-use crate::member::Home;
+use crate::member::{Home, free_port};
 
 /// What a scrape says of one series.
 pub(crate) fn value(scrape: &str, series: &str) -> Option<f64> {
@@ -67,4 +67,34 @@ async fn variables_are_json_and_single_checks_are_made_whatever_is_excluded() {
     assert!(one.ends_with("[+]non_learner ok\nok\n"), "{one}");
     let all = home.get(home.client_port, "/readyz?exclude=non_learner&verbose");
     assert!(!all.contains("non_learner"), "{all}");
+}
+
+#[tokio::test]
+async fn the_status_page_tells_members_alarms_and_slow_requests_as_text() {
+    let (directory, port) = (tempfile::tempdir().unwrap(), free_port());
+    let mut home = Home::of_cluster(directory.path(), "<script>", free_port(), free_port());
+    home.add(&[&format!("--listen-metrics-urls=http://127.0.0.1:{port}"), "--quota-backend-bytes=500000"]);
+    let (_member, mut kv) = home.start().await;
+    assert!(home.get(port, "/").contains("There is a leader, and no alarm."));
+    kv.put(pb::PutRequest { key: "secret".into(), value: vec![0; 600_000].into(), ..Default::default() })
+        .await
+        .unwrap_err();
+    home.request(
+        home.client_port,
+        "POST /v3/cluster/member/add",
+        "",
+        br#"{"peerURLs":["unix://absent:1"],"isLearner":true}"#,
+    );
+    let page = home.get(port, "/");
+    for part in [
+        "<td>&lt;script&gt;<td>",
+        "leader<td>this member<td>0",
+        "learner<td>NOT CONNECTED",
+        "Alarm NOSPACE",
+        "0.5 MB",
+        " s ago<td>",
+    ] {
+        assert!(page.contains(part), "no {part} in {page}");
+    }
+    assert!(!page.contains("<script") && !page.contains("secret") && !page.contains("CONNECTED<td>0"), "{page}");
 }

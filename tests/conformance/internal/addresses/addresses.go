@@ -165,6 +165,10 @@ func (s server) paths(address string) []string {
 	var all []string
 	for _, path := range []string{"/version", "/health", "/livez", "/readyz", "/readyz/non_learner", "/metrics", "/debug/vars", "/", "/members", "//health"} {
 		for _, method := range []string{http.MethodGet, http.MethodOptions, http.MethodPost} {
+			// Only detcd has a status page.
+			if address == s.metrics && path == "/" {
+				continue
+			}
 			all = append(all, s.ask(address, method, path, "localhost", ""))
 		}
 	}
