@@ -39,6 +39,7 @@ use crate::status::{self, Refused};
 use crate::tenants::Admission;
 use crate::timeline::Phase;
 use crate::watch::handle::FanoutHandle;
+use crate::writers::Writers;
 
 /// The version of etcd that this server is, to everybody who asks.
 pub const VERSION: &str = "3.7.4";
@@ -145,18 +146,26 @@ pub struct ServiceCounters {
     pub ranges: Outcomes,
     /// Transactions that write nothing, without that wait.
     pub read_txns: Outcomes,
-    /// Hashes of the whole store.
-    pub hashes: Histogram,
-    /// Hashes of its keys.
-    pub key_hashes: Histogram,
-    /// Lives of the copies that clients take away.
-    pub snapshots: Histogram,
+    /// How long maintenance takes.
+    pub maintenance: MaintenanceTimes,
+    pub(crate) writers: Writers,
     /// Learners that were to be promoted.
     pub promotions: Promotions,
     /// Who did not get in, or was not let do something.
     pub refusals: Refusals,
     /// Members that were found to hold other data.
     pub corruption: Found,
+}
+
+/// Of the Maintenance service.
+#[derive(Debug)]
+pub struct MaintenanceTimes {
+    /// Hashes of the whole store.
+    pub hashes: Histogram,
+    /// Hashes of its keys.
+    pub key_hashes: Histogram,
+    /// Lives of the copies that clients take away.
+    pub snapshots: Histogram,
 }
 
 impl Default for ServiceCounters {
@@ -169,9 +178,12 @@ impl Default for ServiceCounters {
             requests: ops::NAMES.iter().map(|_| Outcomes::new(stats::DISK)).collect(),
             ranges: Outcomes::new(stats::DISK),
             read_txns: Outcomes::new(stats::DISK),
-            hashes: Histogram::new(stats::HASH),
-            key_hashes: Histogram::new(stats::HASH),
-            snapshots: Histogram::new(stats::SNAPSHOT),
+            maintenance: MaintenanceTimes {
+                hashes: Histogram::new(stats::HASH),
+                key_hashes: Histogram::new(stats::HASH),
+                snapshots: Histogram::new(stats::SNAPSHOT),
+            },
+            writers: Writers::default(),
             promotions: Promotions::default(),
             refusals: Refusals::default(),
             corruption: Found::default(),
@@ -406,6 +418,10 @@ impl<B: Backend> ServerContext<B> {
         message: &impl prost::Message,
     ) -> Result<Applied, Status> {
         let info = self.identify(caller).await.map_err(|why| status::status(status::rejected(why)))?;
+        if matches!(field, Field::Put | Field::Txn | Field::DeleteRange) {
+            let address = caller.timeline.as_ref().and_then(|timeline| Some(timeline.client()?.ip().to_canonical()));
+            self.inner.counts.writers.on_write(&info.username, address, message);
+        }
         let began = Instant::now();
         let answered = self.propose_in_time(caller, info, field, message).await;
         self.inner.counts.requests[Op::from(field) as usize].observe(answered.is_ok(), began.elapsed());

@@ -29,3 +29,4 @@ pub mod tenants;
 pub mod timeline;
 pub mod tls;
 pub mod watch;
+mod writers;

@@ -75,6 +75,7 @@ methods! {
     "/etcdserverpb.Auth/RoleGrantPermission", ONCE: AuthRoleGrantPermissionRequest => AuthRoleGrantPermissionResponse;
     "/etcdserverpb.Auth/RoleRevokePermission", ONCE: AuthRoleRevokePermissionRequest => AuthRoleRevokePermissionResponse;
     "/detcdpb.Diagnostics/Quotas", REPEATABLE: detcdpb::QuotasRequest => detcdpb::QuotasResponse;
+    "/detcdpb.Diagnostics/Writers", REPEATABLE: detcdpb::WritersRequest => detcdpb::WritersResponse;
     "/detcdpb.Diagnostics/Report", REPEATABLE: detcdpb::ReportRequest => detcdpb::ReportResponse;
     "/detcdpb.Diagnostics/WatchedRanges", REPEATABLE: detcdpb::WatchedRangesRequest => detcdpb::WatchedRangesResponse;
 }

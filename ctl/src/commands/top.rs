@@ -14,9 +14,10 @@ use futures_util::future::join_all;
 use super::Context;
 use crate::client::Client;
 use crate::client::keys::prefix_range;
+use crate::client::rpc::Rpc;
 use crate::client::watcher::Watcher;
 use crate::command_line::duration;
-use crate::failure::{Exit, Outcome};
+use crate::failure::{Exit, Failure, Outcome};
 use crate::output::json::Object;
 use crate::output::progress::Progress;
 use crate::output::{Format, note, print, text};
@@ -25,7 +26,7 @@ use crate::usage::{self, Section, Usage, UsageOptions};
 /// Pages of watched ranges that are read of each member.
 const PAGES_MAX: usize = 1_000;
 
-/// Shows what fills the store and who is busy: prefixes, keys, leases, watchers and requests, live.
+/// Shows what fills the store and who is busy: prefixes, keys, leases, clients, watchers and requests, live.
 ///
 /// It reads all keys and values once. History is shown by detcdutl top of a snapshot.
 #[derive(Args)]
@@ -38,16 +39,24 @@ pub(super) struct Top {
     /// So many reports; 0 for no end. Without it, a terminal gets them until Ctrl-C, and a pipe one.
     #[arg(short = 'n', long)]
     count: Option<u64>,
-    /// Watchers and requests of all members, not only of the endpoints.
+    /// Clients, watchers and requests of all members, not only of the endpoints.
     #[arg(long)]
     cluster: bool,
 }
 
-/// A member, and its requests by method when it was last asked.
+/// How much longer than an interval members go on counting their writers.
+const COUNTING_SECONDS: u64 = 60;
+
+/// A member, and its counts when it was last asked.
 struct Member {
     client: Client,
+    /// By method.
     requests: Option<BTreeMap<String, u64>>,
+    writers: Option<BTreeMap<ClientFigure, u64>>,
 }
+
+/// A client, and a column of its row.
+type ClientFigure = (String, usize);
 
 impl Top {
     pub(super) async fn run(self, context: &Context) -> Outcome {
@@ -79,21 +88,27 @@ impl Top {
 
     async fn report(&self, context: &Context, client: &Client, usage: &RefCell<Usage>) -> Outcome {
         let (printer, mut began) = (context.printer, Instant::now());
-        let mut members = Vec::new();
+        let (mut members, mut absent) = (Vec::new(), Vec::new());
         for endpoint in context.members(self.cluster).await? {
-            members.push(Member { client: context.client_of(&endpoint).await?, requests: None });
+            match context.client_of(&endpoint).await {
+                Ok(client) => members.push(Member { client, requests: None, writers: None }),
+                Err(failure) => absent.push(format!("{} is left out: {}", endpoint.name, failure.message)),
+            }
         }
         join_all(members.iter_mut().map(Member::new_requests)).await;
+        join_all(members.iter_mut().map(|member| member.new_writes(self.interval))).await;
         let count = self.count.unwrap_or_else(|| (!printer.is_terminal).into());
         for _ in 0..if count == 0 { u64::MAX } else { count } {
             tokio::time::sleep(self.interval).await;
-            let mut gaps = Vec::new();
+            let mut gaps = absent.clone();
+            let writes =
+                sum(join_all(members.iter_mut().map(|member| member.new_writes(self.interval))).await, &mut gaps);
             let requests = sum(join_all(members.iter_mut().map(Member::new_requests)).await, &mut gaps);
             let watched = sum(join_all(members.iter().map(|member| member.watched(self.interval))).await, &mut gaps);
             let status = client.call(pb::StatusRequest {}).await?;
             let mut usage = usage.borrow_mut();
             let mut sections = usage.sections(&self.options);
-            sections.extend([self.watchers(&usage, watched), self.requests(requests)]);
+            sections.extend([self.clients(writes), self.watchers(&usage, watched), self.requests(requests)]);
             if count == 0 && printer.is_terminal && printer.format != Format::Json {
                 fit(&mut sections, gaps.len());
                 print(b"\x1b[H\x1b[2J")?;
@@ -124,6 +139,16 @@ impl Top {
         });
         let rows = self.options.first(rows, |(figures, _)| (figures[2], figures[0])).collect();
         Section { name: "watched", head: &["watchers", "events", "sent", "watched"], rows }
+    }
+
+    fn clients(&self, writes: BTreeMap<ClientFigure, u64>) -> Section {
+        let mut clients = BTreeMap::<String, [u64; 2]>::new();
+        for ((name, column), figure) in writes.into_iter().filter(|(_, figure)| *figure > 0) {
+            clients.entry(name).or_default()[column] = figure;
+        }
+        let rows = clients.into_iter().map(|(name, figures)| (figures.to_vec(), name));
+        let rows = self.options.first(rows, |(figures, _)| figures[1]).collect();
+        Section { name: "clients", head: &["writes", "sent", "client"], rows }
     }
 
     fn requests(&self, requests: BTreeMap<String, u64>) -> Section {
@@ -184,27 +209,49 @@ impl Member {
         for (method, count) in metrics.by_label("grpc_server_msg_received_total", "grpc_method") {
             *now.entry(method.to_owned()).or_default() += count as u64;
         }
-        let now = &*self.requests.insert(now);
-        let before = |method| before.as_ref().unwrap_or(now).get(method).copied().unwrap_or_default();
-        Ok(now.iter().map(|(method, count)| (method.clone(), count.saturating_sub(before(method)))).collect())
+        Ok(growth(before, self.requests.insert(now)))
     }
 
-    /// A member that is down delays a report by no more than `patience`, or a second.
+    async fn new_writes(&mut self, interval: Duration) -> Outcome<Vec<(ClientFigure, u64)>> {
+        let (before, seconds) = (self.writers.take(), interval.as_secs() + COUNTING_SECONDS);
+        let writers = self.ask("clients", detcdpb::WritersRequest { seconds }, interval).await?.writers;
+        let now = writers.into_iter().flat_map(|detcdpb::Writer { user, address, requests, bytes }| {
+            let name = match (user.is_empty(), address.is_empty()) {
+                (true, true) => "others".to_owned(),
+                (true, false) => address,
+                (false, _) => format!("{} at {address}", text::one_line(user.as_bytes())),
+            };
+            [((name.clone(), 0), requests), ((name, 1), bytes)]
+        });
+        Ok(growth(before, self.writers.insert(now.collect())))
+    }
+
     async fn watched(&self, patience: Duration) -> Outcome<Vec<((Bytes, Bytes), u64)>> {
-        let missing =
-            |cause: &str| Exit::ERROR.because(format!("the watchers of {} are left out: {cause}", self.client.name()));
         let (mut all, mut after) = (Vec::new(), 0);
         for _ in 0..PAGES_MAX {
-            let asking = self.client.call(detcdpb::WatchedRangesRequest { after });
-            let page = match self.client.within(Some(patience.max(Duration::from_secs(1))), asking).await {
-                Ok(page) => page.ranges,
-                Err(error) if error.is_unimplemented() => return Err(missing("etcd does not tell them")),
-                Err(error) => return Err(missing(&error.to_string())),
-            };
+            let page = self.ask("watchers", detcdpb::WatchedRangesRequest { after }, patience).await?.ranges;
             let Some(last) = page.last() else { return Ok(all) };
             after = last.id;
             all.extend(page.into_iter().map(|range| ((range.key, range.range_end), range.watchers)));
         }
-        Err(missing("they are too many"))
+        Err(self.left_out("watchers", "they are too many"))
     }
+
+    /// A member that is down delays a report by no more than `patience`, or a second.
+    async fn ask<R: Rpc>(&self, what: &str, request: R, patience: Duration) -> Outcome<R::Response> {
+        match self.client.within(Some(patience.max(Duration::from_secs(1))), self.client.call(request)).await {
+            Err(error) if error.is_unimplemented() => Err(self.left_out(what, "etcd does not tell them")),
+            answer => answer.map_err(|error| self.left_out(what, &error.to_string())),
+        }
+    }
+
+    fn left_out(&self, what: &str, cause: &str) -> Failure {
+        Exit::ERROR.because(format!("the {what} of {} are left out: {cause}", self.client.name()))
+    }
+}
+
+/// By how much counts have grown; by nothing, if they were not known before.
+fn growth<K: Clone + Ord>(before: Option<BTreeMap<K, u64>>, now: &BTreeMap<K, u64>) -> Vec<(K, u64)> {
+    let before = |what| before.as_ref().unwrap_or(now).get(what).copied().unwrap_or_default();
+    now.iter().map(|(what, count)| (what.clone(), count.saturating_sub(before(what)))).collect()
 }

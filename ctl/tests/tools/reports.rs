@@ -19,6 +19,7 @@ fn top_counts_keys_writes_and_watchers_of_a_member_and_history_of_its_backup() {
     member.run("detcdctl put /r/pods/b 22");
     let written = || reports(&member.read("top")).into_iter().find(|report| report["writes"] == 1);
     eventually(|| written().is_some() && member.read("top").contains(r#"{"name":"Put","requests":1}"#));
+    eventually(|| member.read("top").contains(r#""clients":[{"name":"127.0.0.1","writes":1,"sent":15}]"#));
     let live = written().unwrap();
     assert_eq!(live["prefixes"], json!([{"name": "/r/pods/*", "keys": 2, "size": 31, "writes": 1, "written": 11}]));
     assert_eq!(live["largest_keys"][0], json!({"name": "/r/pods/a", "size": 20}));

@@ -2,6 +2,8 @@
 //!
 //! Invariant: only administrators are answered, since log lines and watched ranges name keys.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use detcd_core::mvcc::key_range::KeyRangeEnd;
 use detcd_core::watch::WatchedRange;
@@ -68,6 +70,21 @@ impl<B: Backend> Diagnostics for DiagnosticsService<B> {
             keys: tenant.used().map(|used| used.keys.unsigned_abs()),
         });
         respond(pb::QuotasResponse { quotas: quotas.collect() })
+    }
+
+    async fn writers(&self, request: Request<pb::WritersRequest>) -> Result<Response<pb::WritersResponse>, Status> {
+        let _by = self.administrator(&request).await?;
+        let time = Duration::from_secs(request.get_ref().seconds).min(Duration::from_hours(24));
+        let writers =
+            self.member.counters().writers.look(time).into_iter().map(|((user, address), (requests, bytes))| {
+                pb::Writer {
+                    user,
+                    address: address.map(|address| address.to_string()).unwrap_or_default(),
+                    requests,
+                    bytes,
+                }
+            });
+        respond(pb::WritersResponse { writers: writers.collect() })
     }
 
     async fn watched_ranges(

@@ -55,7 +55,7 @@ impl<B: Backend> MaintenanceService<B> {
                     NotHashed::Rejected(why) => status::status(status::rejected(why)),
                     NotHashed::Fault(fault) => self.member.fail(fault),
                 })?;
-                self.member.counters().key_hashes.observe(began.elapsed());
+                self.member.counters().maintenance.key_hashes.observe(began.elapsed());
                 hashed
             }
         };
@@ -147,7 +147,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
                 None => tokio::task::yield_now().await,
             }
         };
-        self.member.counters().hashes.observe(began.elapsed());
+        self.member.counters().maintenance.hashes.observe(began.elapsed());
         respond(pb::HashResponse { header: Some(self.member.header(store.current())), hash })
     }
 
@@ -211,7 +211,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
             match copied {
                 Ok(copied) => {
                     snapshot::send(copied, version, pieces).await;
-                    member.counters().snapshots.observe(began.elapsed());
+                    member.counters().maintenance.snapshots.observe(began.elapsed());
                 }
                 Err(status) => drop(pieces.send(Err(status)).await),
             }

@@ -111,9 +111,9 @@ pub(super) fn add_requests<B: Backend>(out: &mut Families, member: &ServerContex
     let (name, help) = ("etcd_server_quota_backend_bytes", "Size of the store at which writes stop.");
     out.gauge(name, help, member.limits().quota_bytes as f64);
     let (name, help) = ("etcd_mvcc_hash_duration_seconds", "Time to hash the whole store.");
-    out.histogram(name, help, SECONDS, &counts.hashes);
+    out.histogram(name, help, SECONDS, &counts.maintenance.hashes);
     let (name, help) = ("etcd_mvcc_hash_rev_duration_seconds", "Time to hash the keys up to a revision.");
-    out.histogram(name, help, SECONDS, &counts.key_hashes);
+    out.histogram(name, help, SECONDS, &counts.maintenance.key_hashes);
     let help = "Time from the making of a copy for a client until it was taken.";
-    out.histogram("etcd_disk_backend_snapshot_duration_seconds", help, SECONDS, &counts.snapshots);
+    out.histogram("etcd_disk_backend_snapshot_duration_seconds", help, SECONDS, &counts.maintenance.snapshots);
 }
