@@ -10,7 +10,7 @@ use detcd_io::store::lmdb::Lmdb;
 use detcd_server::status;
 
 use super::source::{Format, Source};
-use super::{lmdb_copy, load};
+use super::{checksum, lmdb_copy, load};
 use crate::command_line::number;
 use crate::failure::{Exit, Outcome};
 use crate::output::Printer;
@@ -29,6 +29,7 @@ pub(super) struct HashKv {
 impl HashKv {
     pub(super) fn run(self, patience: Duration, printer: Printer) -> Outcome {
         let source = Source::open(&self.file, patience)?;
+        checksum::warn_of_damage(&source.path);
         let KeysHash { hash, revision, compacted } = match &source.format {
             Format::Lmdb(store) => self.hash(store.clone())?,
             Format::Bbolt(_) => {

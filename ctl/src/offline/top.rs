@@ -25,6 +25,7 @@ pub(super) struct Top {
 impl Top {
     pub(super) fn run(self, patience: Duration, printer: Printer) -> Outcome {
         let (source, mut usage) = (Source::open(&self.file, patience)?, Usage::default());
+        super::checksum::warn_of_damage(&source.path);
         source.scan(Bucket::Key.name(), &mut |key, value| {
             let (kind, kv) = source.change(key, value)?;
             // A restore that bumps the revision leaves a row without a key.

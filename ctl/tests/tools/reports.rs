@@ -25,6 +25,11 @@ fn top_counts_keys_writes_and_watchers_of_a_member_and_history_of_its_backup() {
     assert_eq!(live["largest_keys"][0], json!({"name": "/r/pods/a", "size": 20}));
     assert_eq!(live["watched"], json!([{"name": "/r/pods/*", "watchers": 2, "events": 2, "sent": 22}]));
 
+    member.run("detcdctl snapshot save bad; truncate -s -32 bad; truncate -s +32 bad");
+    for command in ["top", "hashkv"] {
+        assert!(member.run(&format!("detcdutl {command} bad 2>&1")).contains("the backup is damaged"));
+    }
+
     let stored = reports(&member.run("detcdctl snapshot save b; detcdutl top b -w json"));
     let pods = json!({"name": "/r/pods/*", "keys": 2, "size": 31, "writes": 3, "written": 41});
     assert_eq!(
