@@ -23,6 +23,7 @@ use super::framing::Refusal;
 use super::requests::{KEY_PREFIX, KEY_PREFIX_END, WrongReply};
 use super::run::LoadError;
 use super::stream::Next;
+use super::tenants::flood;
 use super::users::{AUTHENTICATE, USER};
 use super::watchers::{WATCH, create, next};
 
@@ -68,6 +69,11 @@ pub enum Disturbance {
         /// How many.
         keys: i64,
     },
+    /// A [tenant](super::tenants) at full speed.
+    NoisyTenant {
+        /// How many put.
+        clients: usize,
+    },
     /// Somebody who guesses the password of [`super::users`]' user.
     WrongPasswords {
         /// How often.
@@ -78,7 +84,13 @@ pub enum Disturbance {
 impl Disturbance {
     /// Whether it comes to an end by itself.
     pub fn ends(self) -> bool {
-        !matches!(self, Self::StuckWatchers { .. } | Self::LargeRange { .. } | Self::WrongPasswords { .. })
+        !matches!(
+            self,
+            Self::StuckWatchers { .. }
+                | Self::LargeRange { .. }
+                | Self::WrongPasswords { .. }
+                | Self::NoisyTenant { .. }
+        )
     }
 }
 
@@ -146,6 +158,9 @@ async fn disturb(
     if let Disturbance::WrongPasswords { per_second } = disturbance {
         return guess(&caller, per_second).await;
     }
+    if let Disturbance::NoisyTenant { clients } = disturbance {
+        return flood(&caller, clients).await;
+    }
     let mut due = interval(RANGE_INTERVAL);
     due.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -186,7 +201,7 @@ async fn once(caller: &mut Caller, disturbance: Disturbance) -> Result<(), LoadE
             let found = count_pairs(message).map_err(WrongReply::from)?;
             if found as i64 == keys { Ok(()) } else { Err(WrongReply::NotFound { found, value_bytes: 0 }.into()) }
         }
-        Disturbance::StuckWatchers { .. } | Disturbance::WrongPasswords { .. } => {
+        Disturbance::StuckWatchers { .. } | Disturbance::WrongPasswords { .. } | Disturbance::NoisyTenant { .. } => {
             unreachable!("they are no single requests")
         }
     }

@@ -20,6 +20,7 @@ pub mod requests;
 pub mod run;
 pub mod stamp;
 pub mod stream;
+pub mod tenants;
 pub mod users;
 pub mod watchers;
 pub mod window;

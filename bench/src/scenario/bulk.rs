@@ -9,7 +9,7 @@ use super::stage::{ScenarioError, ScenarioRunner};
 use super::{Background, Scale};
 use crate::load::disturb::{Disturbance, Disturber};
 use crate::load::requests::Rpc;
-use crate::load::{Access, Edge, Latency, LoadError, Pace, Plan, Span, run_as, users};
+use crate::load::{Access, Edge, Latency, LoadError, Pace, Plan, Span, run_as, tenants, users};
 use crate::table::server::{Kind, Server};
 
 /// What a large range reads.
@@ -46,10 +46,15 @@ impl ScenarioRunner<'_> {
             access = users::guard(server.address(), &access).await?;
         }
 
+        let mut shape = self.shape_on(contents);
+        if trouble == Background::NoisyTenant {
+            shape.keys = tenants::quiet_keys(shape.keys);
+            tenants::set_quotas(server.address(), shape.keys).await?;
+        }
         let pace = Pace::Scheduled { per_second: rate };
         let window = Duration::from_millis(self.scale.disturbed_ms);
         let requests = |time: Duration| Span::Count((time.as_secs_f64() * rate as f64).ceil() as u64);
-        let plan = Plan { pace, ..self.plan(&server, self.scale.clients, self.shape_on(contents)) };
+        let plan = Plan { pace, ..self.plan(&server, self.scale.clients, shape) };
         run_as(&Plan { span: requests(self.options.warm_up), ..plan }, &access, |_| ()).await?;
         let quiet = run_as(&Plan { span: requests(window), ..plan }, &access, |_| ()).await?;
 
@@ -113,6 +118,7 @@ impl ScenarioRunner<'_> {
                 Disturbance::LateWatcher { from: from.max(1), upto: revision }
             }
             Background::WrongPasswords => Disturbance::WrongPasswords { per_second: guesses(&self.scale) },
+            Background::NoisyTenant => Disturbance::NoisyTenant { clients: self.scale.clients },
             Background::LargeRange => {
                 let large = LARGE_RANGE_BYTES / contents.value_bytes() as u64;
                 Disturbance::LargeRange { keys: i64::try_from(large.min(keys)).unwrap_or(i64::MAX) }

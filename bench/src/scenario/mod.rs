@@ -87,6 +87,8 @@ pub enum Background {
     LargeRange,
     /// Somebody who guesses passwords.
     WrongPasswords,
+    /// One tenant at full speed beside nine quiet ones.
+    NoisyTenant,
 }
 
 /// One of the figures of a scene.
@@ -219,7 +221,7 @@ const CLUSTER_CATCH_UP: &[Metric] = &[
 
 impl Scenario {
     /// All of them, in the order of the page.
-    pub const ALL: [Self; 26] = [
+    pub const ALL: [Self; 27] = [
         Self::FanoutPrefix,
         Self::FanoutKeys,
         Self::WatchLatency,
@@ -240,6 +242,7 @@ impl Scenario {
         Self::Disturbed(Background::LateWatcher),
         Self::Disturbed(Background::LargeRange),
         Self::Disturbed(Background::WrongPasswords),
+        Self::Disturbed(Background::NoisyTenant),
         Self::Cluster(ClusterScenario::PutOne),
         Self::Cluster(ClusterScenario::PutMany),
         Self::Cluster(ClusterScenario::RangeMany),
@@ -271,6 +274,7 @@ impl Scenario {
             Self::Disturbed(Background::LateWatcher) => "disturbed by late watcher",
             Self::Disturbed(Background::LargeRange) => "disturbed by large range",
             Self::Disturbed(Background::WrongPasswords) => "disturbed by wrong passwords",
+            Self::Disturbed(Background::NoisyTenant) => "disturbed by noisy tenant",
             Self::Cluster(ClusterScenario::PutOne) => "cluster put one",
             Self::Cluster(ClusterScenario::PutMany) => "cluster put many",
             Self::Cluster(ClusterScenario::RangeMany) => "cluster range",

@@ -3,6 +3,7 @@
 use super::bulk::guesses;
 use super::stage::Played;
 use super::{Background, ClusterScale, ClusterScenario, Demand, Metric, Scale, Scenario};
+use crate::load::tenants::NOISY_RATE;
 use crate::table::measure::Options;
 use crate::table::page::{bracketed, dash, times};
 use crate::table::rows::Bound;
@@ -149,6 +150,10 @@ fn disturbing(trouble: Background, scale: &Scale) -> String {
         }
         Background::LateWatcher => "a watcher of all keys starts half of the revisions ago".to_owned(),
         Background::LargeRange => "10 MB are read by one range every second".to_owned(),
+        Background::NoisyTenant => format!(
+            "{} more clients put as fast as they can, under a prefix with a quota of {NOISY_RATE} requests a second; the others use nine prefixes with quotas (etcd has none)",
+            scale.clients
+        ),
         Background::WrongPasswords => format!(
             "{} wrong passwords a second are tried for the user as whom the clients have logged in before (`inf`: they were not answered any more)",
             guesses(scale),

@@ -1,0 +1,58 @@
+//! Tenants of a server: the generator's keys belong to nine quiet ones, and a tenth writes as fast as it can.
+
+use std::net::SocketAddr;
+
+use detcd_proto::etcdserverpb::PutRequest;
+use tokio::task::JoinSet;
+
+use super::client::{Answer, Caller};
+use super::requests::{Rpc, key};
+use super::run::LoadError;
+
+/// Requests a second that the noisy one may have.
+pub const NOISY_RATE: u64 = 500;
+const NOISY_PREFIX: &str = "noisy/";
+const QUIET_TENANTS: u64 = 9;
+
+/// The most keys, of so many, that nine prefixes share evenly.
+pub fn quiet_keys(keys: u64) -> u64 {
+    QUIET_TENANTS * 10_u64.pow(digits(keys))
+}
+
+/// Behind the prefix of a quiet one.
+fn digits(keys: u64) -> u32 {
+    (keys / QUIET_TENANTS).max(1).ilog10()
+}
+
+/// Sets the quotas. Those of the quiet ones are never reached. To an etcd they are keys like any other.
+pub async fn set_quotas(server: SocketAddr, keys: u64) -> Result<(), LoadError> {
+    let (mut caller, digits) = (Caller::connect(server).await?, digits(keys));
+    let quiet = (0..QUIET_TENANTS).map(|tenant| {
+        let first = key(tenant * 10_u64.pow(digits));
+        (first[..first.len() - digits as usize].to_vec(), 1_000_000)
+    });
+    for (prefix, rate) in quiet.chain([(NOISY_PREFIX.into(), NOISY_RATE)]) {
+        let (key, value) =
+            ([b"/_detcd/quota/", &prefix[..]].concat(), format!(r#"{{"bytes":2000000000,"rate":{rate}}}"#));
+        let put = PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() };
+        if let Answer::Refused(refusal) = caller.ask(Rpc::Put.path(), &put).await? {
+            return Err(LoadError::Refused { count: 1, refusal });
+        }
+    }
+    Ok(())
+}
+
+/// Each client puts again as soon as it is answered or refused.
+pub(super) async fn flood(caller: &Caller, clients: usize) -> Result<(), LoadError> {
+    let mut putting = JoinSet::<Result<(), LoadError>>::new();
+    for client in 0..clients {
+        let (mut caller, key) = (caller.clone(), format!("{NOISY_PREFIX}{client}"));
+        let put = PutRequest { key: key.into(), value: vec![0; 1024].into(), ..PutRequest::default() };
+        putting.spawn(async move {
+            loop {
+                caller.ask(Rpc::Put.path(), &put).await?;
+            }
+        });
+    }
+    putting.join_next().await.unwrap_or(Ok(Ok(())))?
+}
