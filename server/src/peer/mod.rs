@@ -104,11 +104,12 @@ impl Network {
         receiver_handle: SnapshotReceiverHandle,
         membership: Membership,
         (peer_urls, dialer): (&[String], Dialer),
+        counts: Arc<PeerCounters>,
     ) -> Self {
         let peer_urls =
             HeaderValue::from_str(&peer_urls.join(",")).expect("URLs that were accepted have no control characters");
         let posted = Arc::new(Semaphore::new(limits::POSTED_BYTES_MAX));
-        let (counts, is_told) = (Arc::default(), watch::Sender::new(false));
+        let is_told = watch::Sender::new(false);
         let shared = Shared {
             directory,
             inbox,

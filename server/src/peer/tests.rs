@@ -62,6 +62,7 @@ impl Talker {
             receiver_handle,
             membership,
             (&[format!("http://{address}")], Dialer::default()),
+            Arc::default(),
         );
         let server = tokio::spawn(serve::serve(Listener::of(listener), router(network.clone()), std::future::pending));
         Self { id: MemberId(id), address, network, directory, arrivals, server, snap }

@@ -43,6 +43,7 @@ use tokio::sync::watch;
 
 use crate::discovery::{DiscoveryError, discover};
 use crate::metrics::{Metrics, Sources};
+use crate::peer::counters::PeerCounters;
 use crate::peer::discovery::others;
 use crate::peer::member_client::HttpMemberClient;
 use crate::peer::starting::Starting;
@@ -96,13 +97,16 @@ struct Shared<'a> {
     told: &'a Told,
     info: &'a ProcessInfo,
     manager: &'a ServiceManager,
+    /// A snapshot that is received ends the life that has counted it.
+    peers: &'a Arc<PeerCounters>,
 }
 
 /// Runs a member until a signal or a failure ends it: one life, or several if leaders send their store.
 pub(crate) fn run(config: &Config, told: &Told, info: &ProcessInfo) -> Result<Ended<c_int>, Failure> {
     descriptors::raise_limit();
     times::configure(config.raft.timeouts);
-    let shared = Shared { told, info, manager: &ServiceManager::find().map_err(Failure::Process)? };
+    let shared =
+        Shared { told, info, manager: &ServiceManager::find().map_err(Failure::Process)?, peers: &Arc::default() };
     let mut config = config.clone();
     loop {
         match (run_once(&config, shared)?, told.by()) {
@@ -118,7 +122,7 @@ pub(crate) fn run(config: &Config, told: &Told, info: &ProcessInfo) -> Result<En
 }
 
 fn run_once(config: &Config, shared: Shared<'_>) -> Result<Ended<c_int>, Failure> {
-    let Shared { told, info, manager } = shared;
+    let Shared { told, info, manager, peers } = shared;
     let began = Instant::now();
     let runtime = Workers::start().map_err(Failure::Process)?;
     let mut counters = Counters::load(config);
@@ -152,6 +156,7 @@ fn run_once(config: &Config, shared: Shared<'_>) -> Result<Ended<c_int>, Failure
     let (ended, threads) = runtime.block_on(live_on(config, shared, booted, ports, (counters, began)))?;
     // With the services go the last who could ask for a copy, and with the copier the last who has the store open.
     drop(runtime);
+    peers.on_life_ended();
     for thread in threads {
         let _ = thread.join();
     }
@@ -275,7 +280,7 @@ async fn live_on(
     (counters, began): (Counters, Instant),
 ) -> Result<(Ended<c_int>, Vec<JoinHandle<()>>), Failure> {
     let Ports { clients, monitors, peers, starting, closing_peers, places, dialer } = ports;
-    let (network, receiver, line) = network(config, &booted, &dialer);
+    let (network, receiver, line) = network(config, &booted, &dialer, Arc::clone(shared.peers));
     let surroundings = Surroundings {
         entropy: entropy()?,
         wall_millis: wall_millis(),
@@ -436,6 +441,7 @@ fn network(
     config: &Config,
     booted: &Booted<RealDisk, Lmdb>,
     dialer: &Dialer,
+    counts: Arc<PeerCounters>,
 ) -> (Network, SnapshotReceiver<RealDisk>, Peers) {
     let (inbox, arrivals) = inbox();
     let directory = Directory::new(booted.metadata.cluster, booted.metadata.member);
@@ -443,7 +449,7 @@ fn network(
     let store = booted.store.clone();
     let members: Membership = Arc::new(move || membership::json(&store.membership()).into());
     let urls: Vec<String> = config.urls.advertise_peer.iter().map(ToString::to_string).collect();
-    let network = Network::new(directory.clone(), inbox, receiver_handle, members, (&urls, dialer.clone()));
+    let network = Network::new(directory.clone(), inbox, receiver_handle, members, (&urls, dialer.clone()), counts);
     let first = booted.others.iter().map(|other| Peer { id: other.id, urls: other.peer_urls.clone() }).collect();
     let peers = Peers { transport: Arc::new(network.clone()), arrivals, directory, first };
     (network, receiver, peers)
