@@ -18,7 +18,7 @@ use detcd_proto::etcdserverpb::lease_server::LeaseServer;
 use detcd_proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use detcd_proto::etcdserverpb::watch_server::WatchServer;
 use detcd_proto::v3lockpb::lock_server::LockServer;
-use detcd_server::auth::passwords::Lane;
+use detcd_server::auth::passwords::{Lane, verify};
 use detcd_server::cluster::forward::{MemberClient, NoMembers};
 use detcd_server::compose::{Surroundings, assemble};
 use detcd_server::config::Config;
@@ -215,7 +215,7 @@ pub(crate) async fn live(life: Life, start: Start, config: Config, running: Runn
     if given.kind.has_users() {
         let (passwords, driver) = (parts.member.auth().passwords().clone(), parts.member.driver().clone());
         drop(tokio::spawn(async move {
-            let work = |lane| passwords.clone().work(lane, driver.stopped());
+            let work = |lane| passwords.clone().work(lane, verify, driver.stopped());
             tokio::join!(work(Lane::Usual), work(Lane::Guesses))
         }));
     }

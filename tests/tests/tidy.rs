@@ -153,6 +153,7 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
             "server/src/log/rotate.rs",
             "server/src/transport/resolver.rs",
             "server/src/transport/tls/reload.rs",
+            "server/src/process/priority.rs",
             "server/src/process/signals.rs",
             "server/src/process/worker_threads.rs",
         ],

@@ -9,6 +9,7 @@ use std::fmt::{self, Debug, Formatter};
 use std::future::Future;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use bytes::Bytes;
 use detcd_io::entropy::Entropy;
@@ -21,6 +22,19 @@ const BYTES_MAX: usize = 72;
 
 /// Wrong passwords of a user, while more kept waiting, from which on they count as guesses.
 const WRONG_MAX: u32 = 2;
+
+/// While so many passwords of a user wait, nobody gets to the end of them in time. Then a wrong one is followed by a rest: even idle time slows a processor that shares its core.
+const HOPELESS: usize = 256;
+const REST: Duration = Duration::from_secs(1);
+
+/// How a worker compares a password with a hash: [`verify`], on its own thread or another.
+pub type Verify = fn(&str, &[u8]) -> bool;
+
+/// Whether this is the password of a hash. What is no hash belongs to no password.
+#[must_use]
+pub fn verify(password: &str, hash: &[u8]) -> bool {
+    bcrypt::verify(password, std::str::from_utf8(hash).unwrap_or_default()).unwrap_or(false)
+}
 
 /// Which passwords a worker takes. Each lane needs one.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -224,7 +238,7 @@ impl Passwords {
     }
 
     /// Works off what waits in a lane, one by one, until `is_over`. It holds its thread up.
-    pub async fn work(self, lane: Lane, is_over: impl Future<Output = ()>) {
+    pub async fn work(self, lane: Lane, verify: Verify, is_over: impl Future<Output = ()>) {
         tokio::pin!(is_over);
         loop {
             tokio::select! {
@@ -235,7 +249,14 @@ impl Passwords {
             let job = self.lock().jobs.pop(lane);
             match job {
                 Some((_, job)) if job.is_given_up() => {}
-                Some((user, job)) => self.carry_out(user, job),
+                Some((user, job)) => {
+                    let was_guess = self.carry_out(&user, job, verify) && lane == Lane::Guesses;
+                    let is_hopeless = was_guess
+                        && self.lock().jobs.by_user.get(&user).is_some_and(|waiting| HOPELESS <= waiting.len());
+                    if is_hopeless {
+                        tokio::time::sleep(REST).await;
+                    }
+                }
                 None => tokio::select! {
                     () = &mut is_over => return,
                     () = self.shared.bells[lane as usize].notified() => {}
@@ -244,29 +265,30 @@ impl Passwords {
         }
     }
 
-    fn carry_out(&self, user: String, Job { password, work }: Job) {
+    /// Answers whether a hash was spent on a wrong password.
+    fn carry_out(&self, user: &str, Job { password, work }: Job, verify: Verify) -> bool {
         // Whoever asked may have left meanwhile.
         match work {
             Work::Hash { salt, answer } => {
                 let hash = bcrypt::hash_with_salt(password, self.shared.cost, salt);
                 let hash = hash.expect("the cost was checked").format_for_version(bcrypt::Version::TwoA);
                 let _ = answer.send(hash);
+                false
             }
             Work::Compare { hash, digest, answer } => {
                 // The same may have been asked many times.
                 let known = self.lock().verdicts.get(&digest);
                 let verdict = known.unwrap_or_else(|| {
-                    let hash = std::str::from_utf8(&hash).unwrap_or_default();
-                    // What is no hash belongs to no password.
-                    let verdict = bcrypt::verify(password, hash).unwrap_or(false);
+                    let verdict = verify(&password, &hash);
                     self.lock().verdicts.add(digest, verdict);
                     if !verdict {
-                        self.lock().jobs.on_wrong(user);
+                        self.lock().jobs.on_wrong(user.to_owned());
                         self.shared.bells[Lane::Guesses as usize].notify_one();
                     }
                     verdict
                 });
                 let _ = answer.send(verdict);
+                known.is_none() && !verdict
             }
         }
     }
@@ -306,7 +328,7 @@ mod tests {
     async fn passwords_are_known_by_their_hashes() {
         let passwords = passwords();
         let (stop, stopped) = oneshot::channel::<()>();
-        let working = tokio::spawn(passwords.clone().work(Lane::Usual, async { drop(stopped.await) }));
+        let working = tokio::spawn(passwords.clone().work(Lane::Usual, verify, async { drop(stopped.await) }));
         let hash = passwords.hash("secret".to_owned()).await.expect("a hash");
         assert!(hash.starts_with("$2a$04$") && hash.len() == 60, "{hash}");
         assert_ne!(passwords.hash("secret".to_owned()).await.expect("a hash"), hash, "each has a salt of its own");
@@ -381,5 +403,19 @@ mod tests {
         let taken = [Lane::Usual, Lane::Usual, Lane::Guesses].map(|lane| jobs.pop(lane).map(|(user, _)| user));
         assert_eq!(taken, [Some("b".into()), None, Some("a".into())]);
         assert_eq!(jobs.lane("a"), Lane::Usual);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_flood_of_guesses_is_worked_off_with_rests_and_a_fleet_with_few_old_passwords_is_not() {
+        for (different, expected) in [(usize::MAX, 7), (3, 1)] {
+            let (passwords, began) = (passwords(), tokio::time::Instant::now());
+            for lane in [Lane::Usual, Lane::Guesses] {
+                tokio::spawn(passwords.clone().work(lane, |_, _| false, std::future::pending()));
+            }
+            let logins =
+                (0..HOPELESS + 9).map(|number| passwords.is_right("u", (number % different).to_string(), Bytes::new()));
+            tokio::task::coop::unconstrained(futures_util::future::join_all(logins)).await;
+            assert_eq!(began.elapsed(), expected * REST);
+        }
     }
 }

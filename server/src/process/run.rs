@@ -29,7 +29,7 @@ use detcd_io::peer::{Directory, Peer, Transport as _, inbox};
 use detcd_io::snap::membership;
 use detcd_io::store::lmdb::Lmdb;
 use detcd_io::wal::SEGMENT_BYTES;
-use detcd_server::auth::passwords::Lane;
+use detcd_server::auth::passwords::{Lane, Verify, verify};
 use detcd_server::compose::{Surroundings, assemble, lease_rules};
 use detcd_server::config::Config;
 use detcd_server::config::discovery::{Discovery, Timeouts};
@@ -416,10 +416,11 @@ impl Process<'_> {
             let (passwords, driver) = (member.auth().passwords().clone(), member.driver().clone());
             let working = async move {
                 priority::give_way();
-                if lane == Lane::Guesses {
-                    priority::run_only_when_idle();
-                }
-                passwords.work(lane, driver.stopped()).await;
+                let verify: Verify = match lane {
+                    Lane::Usual => verify,
+                    Lane::Guesses => |password, hash| priority::when_idle(|| verify(password, hash)),
+                };
+                passwords.work(lane, verify, driver.stopped()).await;
             };
             self.run_blocking("detcd-password", working)?;
         }
