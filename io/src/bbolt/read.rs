@@ -20,6 +20,9 @@ const RUN_BYTES_MAX: u64 = 1 << 30;
 /// Buckets in a file. etcd has eleven.
 const BUCKETS_MAX: usize = 1_000;
 
+/// The most that is read ahead, where pages follow each other.
+const WINDOW_BYTES_MAX: usize = 64 << 10;
+
 /// An open file.
 #[derive(Debug)]
 pub struct Reader<F> {
@@ -53,6 +56,14 @@ pub struct Cursor<'a, F> {
     /// Pages that may still be read: a tree has no page twice.
     pages_left: u64,
     start: Option<Root>,
+    window: Window,
+}
+
+/// What was read last.
+#[derive(Debug)]
+struct Window {
+    offset: u64,
+    bytes: Bytes,
 }
 
 #[derive(Debug)]
@@ -146,17 +157,36 @@ impl<F: File> Reader<F> {
     }
 
     const fn cursor(&self, root: Root) -> Cursor<'_, F> {
-        Cursor { reader: self, path: Vec::new(), last: None, pages_left: self.meta.high_water, start: Some(root) }
+        Cursor {
+            reader: self,
+            path: Vec::new(),
+            last: None,
+            pages_left: self.meta.high_water,
+            start: Some(root),
+            window: Window { offset: 0, bytes: Bytes::new() },
+        }
+    }
+
+    /// Up to `len` bytes at `offset`. The window grows while reads go on where it ends.
+    async fn read(&self, window: &mut Window, offset: u64, len: usize) -> Result<Bytes, Fault> {
+        let start = offset.checked_sub(window.offset).and_then(|start| usize::try_from(start).ok());
+        let ahead = match start.filter(|start| *start <= window.bytes.len()) {
+            Some(start) if len <= window.bytes.len() - start => return Ok(window.bytes.slice(start..start + len)),
+            Some(_) => WINDOW_BYTES_MAX.min(2 * window.bytes.len()),
+            None => self.meta.page_bytes as usize,
+        };
+        *window = Window { offset, bytes: read_some(&self.file, &self.path, offset, len.max(ahead)).await?.into() };
+        Ok(window.bytes.slice(..len.min(window.bytes.len())))
     }
 
     /// Reads a page with its overflow.
-    async fn page(&self, pgid: u64) -> Result<Level, Fault> {
+    async fn page(&self, window: &mut Window, pgid: u64) -> Result<Level, Fault> {
         let page_bytes = u64::from(self.meta.page_bytes);
         if pgid < 2 || self.meta.high_water <= pgid {
             return Err(self.corrupt(0, format!("page {pgid} is named, but there is none")));
         }
         let offset = pgid * page_bytes;
-        let header = read_some(&self.file, &self.path, offset, HEADER_BYTES).await?;
+        let header = self.read(window, offset, HEADER_BYTES).await?;
         let header = Header::parse(&header).ok_or_else(|| self.corrupt(offset, "the file ends inside a page"))?;
         if header.pgid != pgid {
             return Err(self.corrupt(offset, format!("page {pgid} calls itself {}", header.pgid)));
@@ -166,11 +196,11 @@ impl<F: File> Reader<F> {
             return Err(self.corrupt(offset, format!("page {pgid} is longer than the file")));
         }
         let len = usize::try_from(pages * page_bytes).map_err(|_| self.corrupt(offset, "too long a page"))?;
-        let page = read_some(&self.file, &self.path, offset, len).await?;
+        let page = self.read(window, offset, len).await?;
         if page.len() < len {
             return Err(self.corrupt(offset, "the file ends inside a page"));
         }
-        Ok(Level { page: page.into(), offset, header, next: 0 })
+        Ok(Level { page, offset, header, next: 0 })
     }
 }
 
@@ -234,7 +264,7 @@ impl<F: File> Cursor<'_, F> {
         if self.path.len() == DEPTH_MAX {
             return Err(self.reader.corrupt(self.path[0].offset, "a tree of more levels than any file needs"));
         }
-        let level = self.reader.page(pgid).await?;
+        let level = self.reader.page(&mut self.window, pgid).await?;
         if level.header.flags != BRANCH && level.header.flags != LEAF {
             let flags = level.header.flags;
             return Err(self

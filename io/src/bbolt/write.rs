@@ -93,10 +93,10 @@ impl Page {
         self.data[..len].to_vec()
     }
 
-    /// The page's bytes, without filling.
-    fn encode(&self, pgid: u64, flags: u16, overflow: u32) -> Vec<u8> {
+    /// Appends the page's bytes, without filling.
+    fn encode(&self, pgid: u64, flags: u16, overflow: u32, bytes: &mut Vec<u8>) {
         let count = u16::try_from(self.elements.len()).expect("pages are full long before");
-        let mut bytes = Header { pgid, flags, count, overflow }.encode().to_vec();
+        bytes.extend(Header { pgid, flags, count, overflow }.encode());
         let mut position = self.elements.len() * ELEMENT_BYTES;
         for Element { key_len, kind } in &self.elements {
             let at = u32::try_from(position).expect("a page is shorter than 4 GiB");
@@ -118,7 +118,6 @@ impl Page {
             position = position + *key_len as usize + value_len as usize - ELEMENT_BYTES;
         }
         bytes.extend_from_slice(&self.data);
-        bytes
     }
 }
 
@@ -176,7 +175,9 @@ impl Writer {
 
     /// The pages written since the last call, and where they belong.
     pub fn take(&mut self) -> (u64, Vec<u8>) {
-        let (offset, out) = (self.offset, std::mem::take(&mut self.out));
+        // The next ones will be about as many.
+        let room = Vec::with_capacity(self.out.len() + PAGE_BYTES);
+        let (offset, out) = (self.offset, std::mem::replace(&mut self.out, room));
         self.offset += out.len() as u64;
         (offset, out)
     }
@@ -207,7 +208,7 @@ impl Writer {
         let mut bucket = Vec::new();
         if tree.branches.is_empty() && tree.leaf.len() <= INLINE_BYTES_MAX {
             bucket.extend([0; 16]);
-            bucket.extend(tree.leaf.encode(0, LEAF, 0));
+            tree.leaf.encode(0, LEAF, 0, &mut bucket);
         } else {
             let root = self.end_tree(&mut tree);
             bucket.extend(root.to_le_bytes());
@@ -236,9 +237,10 @@ impl Writer {
     }
 
     fn end_leaf(&mut self, tree: &mut Tree) {
-        let leaf = std::mem::take(&mut tree.leaf);
-        let pgid = self.write(&leaf, LEAF);
-        self.add_child(tree, 0, &leaf.first_key(), pgid);
+        let (pgid, first) = (self.write(&tree.leaf, LEAF), tree.leaf.first_key());
+        tree.leaf.elements.clear();
+        tree.leaf.data.clear();
+        self.add_child(tree, 0, &first, pgid);
     }
 
     fn add_child(&mut self, tree: &mut Tree, level: usize, key: &[u8], child: u64) {
@@ -259,7 +261,7 @@ impl Writer {
         let pages = page.len().div_ceil(PAGE_BYTES).max(1);
         let overflow = u32::try_from(pages - 1).expect("a page is shorter than 16 TiB");
         let end = self.out.len() + pages * PAGE_BYTES;
-        self.out.extend(page.encode(pgid, flags, overflow));
+        page.encode(pgid, flags, overflow, &mut self.out);
         self.out.resize(end, 0);
         self.next_page += pages as u64;
         pgid
