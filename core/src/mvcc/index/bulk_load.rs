@@ -15,6 +15,9 @@ const KEY_BYTES_MAX: usize = 32 << 20;
 /// To go through all of a map that is more than so many times as large costs more than to look for each row's place.
 const MAP_TIMES_MAX: usize = 64;
 
+/// Each step goes through the whole map. So steps grow with it, to this part of it: else a start would grow with the square of the keys.
+const MAP_PARTS: usize = 8;
+
 /// A key index in the making.
 #[derive(Debug)]
 pub struct IndexLoader {
@@ -54,7 +57,7 @@ impl IndexLoader {
     /// Rows that are gathered: some 10 MB for a moment, with their order. More would be faster still, but the allocator keeps for a while what it is given back.
     pub const ROWS_MAX: usize = 1 << 17;
 
-    /// Gathers up to so many rows before it works them in.
+    /// Gathers so many rows before it works them in, and more for an index that is far larger.
     #[must_use]
     pub fn in_steps_of(rows_max: usize) -> Self {
         assert!(0 < rows_max && rows_max <= Self::ROWS_MAX, "places are 32 bits");
@@ -71,7 +74,9 @@ impl IndexLoader {
             RowMetadata::Tombstone { key } => (key, Kind::Tombstone, 0, 0),
         };
         let change = Change::new(at, kind).ok_or(MisplacedRow { at, why: BadRow::BadRevision })?;
-        if self.rows.len() == self.rows_max || KEY_BYTES_MAX < self.keys.len() + key.len() {
+        if self.rows.len() == self.rows_max.max(self.index.known() / MAP_PARTS)
+            || KEY_BYTES_MAX < self.keys.len() + key.len()
+        {
             self.work_in()?;
         }
         let (Ok(start), Ok(length)) = (u32::try_from(self.keys.len()), u32::try_from(key.len())) else {

@@ -142,7 +142,7 @@ impl<V> KeyMap<V> {
         let mut made = Made { leaves: Vec::with_capacity(self.leaves.len()), open: Leaf::EMPTY, most: LEN_MAX };
         let mut leaves = core::mem::take(&mut self.leaves).into_iter().peekable();
         let mut fresh = Vec::new();
-        let mut leaf = leaves.next().map_or(Leaf::EMPTY, |(_, leaf)| leaf);
+        let (mut bound, mut leaf) = (Box::default(), leaves.next().map_or(Leaf::EMPTY, |(_, leaf)| leaf));
         loop {
             let next = leaves.peek().map(|(bound, _)| &**bound);
             while let Some((key, item)) = items.next_if(|(key, _)| next.is_none_or(|next| *key < next)) {
@@ -151,9 +151,9 @@ impl<V> KeyMap<V> {
                 fresh.extend(value.map(|value| (key, found.unwrap_or_else(|at| at), value)));
             }
             self.len += fresh.len();
-            made.take(leaf, &mut fresh);
+            made.take(bound, leaf, &mut fresh);
             match leaves.next() {
-                Some((_, following)) => leaf = following,
+                Some(following) => (bound, leaf) = following,
                 None => break,
             }
         }
@@ -173,7 +173,7 @@ struct Made<V> {
 
 impl<V> Made<V> {
     /// Takes over a leaf, with fresh entries before places of it.
-    fn take(&mut self, mut leaf: Leaf<V>, fresh: &mut Vec<(&[u8], usize, V)>) {
+    fn take(&mut self, bound: Box<[u8]>, mut leaf: Leaf<V>, fresh: &mut Vec<(&[u8], usize, V)>) {
         self.close();
         let bytes: usize = fresh.iter().map(|(key, _, _)| key.len()).sum();
         if 0 < leaf.len() && leaf.len() + fresh.len() <= LEN_MAX && leaf.bytes() + bytes <= BYTES_MAX {
@@ -181,7 +181,7 @@ impl<V> Made<V> {
             for (key, at, value) in fresh.drain(..).rev() {
                 leaf.insert(at, key, value);
             }
-            return self.file(leaf);
+            return self.leaves.push((bound, leaf));
         }
         let len = leaf.len() + fresh.len();
         self.most = len.div_ceil(len.div_ceil(LEN_MAX).max(1));
@@ -203,13 +203,12 @@ impl<V> Made<V> {
         if self.open.len() == self.most || BYTES_MAX < self.open.bytes() + key.len() {
             self.close();
         }
-        self.open.insert(self.open.len(), key, value);
+        self.open.gather(key, value);
     }
 
     fn close(&mut self) {
-        let mut leaf = core::mem::replace(&mut self.open, Leaf::EMPTY);
-        if 0 < leaf.len() {
-            leaf.fit();
+        if 0 < self.open.len() {
+            let leaf = self.open.take_packed();
             self.file(leaf);
         }
     }

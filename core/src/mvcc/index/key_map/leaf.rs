@@ -146,6 +146,24 @@ impl<V> Leaf<V> {
         self.values.insert(at, value);
     }
 
+    /// Adds a key behind all others, to a leaf that only gathers for [`Self::take_packed`].
+    pub(super) fn gather(&mut self, key: &[u8], value: V) {
+        debug_assert_eq!(self.shared, 0);
+        self.bytes.extend_from_slice(key);
+        self.ends.push(place(self.bytes.len()));
+        self.values.push(value);
+    }
+
+    /// Moves what was gathered into a leaf without spare room. This one keeps its room.
+    pub(super) fn take_packed(&mut self) -> Self {
+        let mut values = Vec::with_capacity(self.len());
+        values.append(&mut self.values);
+        let packed = self.part(0..self.ends.len(), values);
+        self.bytes.clear();
+        self.ends.clear();
+        packed
+    }
+
     /// Keys share less than they did.
     fn share_only(&mut self, shared: usize) {
         let more = self.shared - shared;
@@ -179,7 +197,7 @@ impl<V> Leaf<V> {
     }
 
     /// Gives back room that is not used.
-    pub(super) fn fit(&mut self) {
+    fn fit(&mut self) {
         self.bytes.shrink_to_fit();
         self.ends.shrink_to_fit();
         self.values.shrink_to_fit();
