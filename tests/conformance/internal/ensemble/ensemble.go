@@ -148,6 +148,16 @@ func (m *Member) Status(ctx context.Context) (*clientv3.StatusResponse, error) {
 	return m.Client.Status(ctx, m.URL())
 }
 
+// KeepAddresses lets every member come back where it serves clients now, and returns these URLs.
+func (c *Cluster) KeepAddresses() []string {
+	var urls []string
+	for _, member := range c.Members {
+		member.Place.Client = member.Addr()
+		urls = append(urls, member.URL())
+	}
+	return urls
+}
+
 // End kills everyone.
 func (c *Cluster) End() {
 	for _, member := range c.Members {

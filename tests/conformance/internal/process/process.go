@@ -8,6 +8,7 @@
 package process
 
 import (
+	"cmp"
 	"fmt"
 	"os"
 	"os/exec"
@@ -63,6 +64,8 @@ type Place struct {
 	Peer    string // host:port
 	Initial string // of the whole cluster, as the flag has it
 	State   string // new or existing
+	// Client, if set, is host:port for clients at each start, so that they find the member again.
+	Client string
 	// IsLearner says that it stays one.
 	IsLearner bool
 }
@@ -169,6 +172,7 @@ func (m *Member) launch() error {
 	m.peer = fmt.Sprintf("127.0.0.1:%d", ports[1])
 	name, peerURL, clientURL, initial, state := MemberName, PeerURL, ClientURL, MemberName+"="+PeerURL, "new"
 	if m.Place != nil {
+		m.client = cmp.Or(m.Place.Client, m.client)
 		m.peer, clientURL = m.Place.Peer, "http://"+m.client
 		name, peerURL, initial, state = m.Place.Name, m.PeerURL(), m.Place.Initial, m.Place.State
 	}
