@@ -17,8 +17,8 @@ import (
 	"time"
 )
 
-// lifetime is that of everything here; it begins earlier, since clocks differ.
-const lifetime = 24 * time.Hour
+// usualLifetime is longer than any run. It begins earlier, since clocks differ.
+const usualLifetime = 24 * time.Hour
 
 // Authority signs the certificates of one run.
 type Authority struct {
@@ -26,13 +26,17 @@ type Authority struct {
 	key         *ecdsa.PrivateKey
 	certificate *x509.Certificate
 
-	mu      sync.Mutex
-	serial  int64
-	clients map[string]*tls.Config
+	mu       sync.Mutex
+	serial   int64
+	lifetime time.Duration
+	clients  map[string]*tls.Config
 }
 
 // New makes an authority, and a certificate for servers on this machine, in a directory.
-func New(dir string) (*Authority, error) {
+func New(dir string) (*Authority, error) { return NewLasting(dir, usualLifetime) }
+
+// NewLasting does the same with certificates that end after this time.
+func NewLasting(dir string, lifetime time.Duration) (*Authority, error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, err
 	}
@@ -40,7 +44,7 @@ func New(dir string) (*Authority, error) {
 	if err != nil {
 		return nil, err
 	}
-	a := &Authority{dir: dir, key: key, clients: map[string]*tls.Config{}}
+	a := &Authority{dir: dir, key: key, lifetime: lifetime, clients: map[string]*tls.Config{}}
 	template := a.template("the conformance tests")
 	template.IsCA, template.BasicConstraintsValid, template.KeyUsage = true, true, x509.KeyUsageCertSign
 	der, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
@@ -53,18 +57,31 @@ func New(dir string) (*Authority, error) {
 	if err := a.write("authority.pem", "CERTIFICATE", der); err != nil {
 		return nil, err
 	}
+	return a, a.Renew(lifetime)
+}
+
+// Renew replaces the servers' key and certificate. This one and all later ones end after this time.
+func (a *Authority) Renew(lifetime time.Duration) error {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.lifetime = lifetime
 	server, serverKey, err := a.issue("")
 	if err != nil {
-		return nil, err
+		return err
 	}
 	private, err := x509.MarshalPKCS8PrivateKey(serverKey)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	if err := a.write("server.pem", "CERTIFICATE", server); err != nil {
-		return nil, err
+		return err
 	}
-	return a, a.write("server.key", "PRIVATE KEY", private)
+	return a.write("server.key", "PRIVATE KEY", private)
+}
+
+// Files are for programs that read theirs from disk. The servers' certificate is good for clients, too.
+func (a *Authority) Files() (authority, certificate, key string) {
+	return a.path("authority.pem"), a.path("server.pem"), a.path("server.key")
 }
 
 // Flags let a server show its certificate and ask clients for theirs.
@@ -123,7 +140,7 @@ func (a *Authority) template(name string) *x509.Certificate {
 	return &x509.Certificate{
 		SerialNumber: big.NewInt(a.serial),
 		Subject:      pkix.Name{CommonName: name, Organization: []string{"detcd"}},
-		NotBefore:    time.Now().Add(-time.Hour), NotAfter: time.Now().Add(lifetime),
+		NotBefore:    time.Now().Add(-time.Hour), NotAfter: time.Now().Add(a.lifetime),
 	}
 }
 
