@@ -25,11 +25,12 @@ type drill func(*flag.FlagSet) func(context.Context, setting) error
 
 var drills = map[string]drill{
 	"upgrade": upgradeDrill,
+	"alerts":  alertDrill,
 }
 
 func main() {
 	if len(os.Args) < 2 || drills[os.Args[1]] == nil {
-		fmt.Fprintln(os.Stderr, "usage: drill upgrade -detcd PATH [-only NAME] [-keep]")
+		fmt.Fprintln(os.Stderr, "usage: drill upgrade|alerts -detcd PATH [-only NAME] [-keep]")
 		os.Exit(2)
 	}
 	if err := run(os.Args[1], os.Args[2:]); err != nil {
