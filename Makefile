@@ -26,6 +26,10 @@ BUILT = $(dir $(RELEASE))$(PROFILE)
 # Where `install` and `package` put their files.
 PREFIX ?= /usr/local
 PACKAGES ?= target/packages
+# What `upgrade-drill` upgrades from: a program, or a git revision to build it of. The latest tag, or else the commit before this one.
+PREVIOUS ?= $(shell git describe --tags --abbrev=0 HEAD~ 2>/dev/null || echo HEAD~)
+PREVIOUS_PROGRAM = $(shell [ -f "$(PREVIOUS)" ] && realpath "$(PREVIOUS)")
+PREVIOUS_BUILD = $(dir $(RELEASE))previous
 # What `make bench` writes.
 BENCH_REPORT = $(or $(OUT),target/bench.md)
 
@@ -44,7 +48,7 @@ KV_BUGS = ReadBeforeReplay ReportBeforeSync RowsBeforeIndex OwnMatchAtAppend Ser
 KV_BUGS_BETWEEN = ReadWithoutQuorum
 KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2 --overrides trouble=50 --history target/sim/mutants/$(2) --only-broken | grep -E '^[0-9]+ passed' || true
 
-.PHONY: build programs run cluster install package install-test check test sim report-check sim-test sim-coverage crash-images mutants model model-larger kills explore fuzz fuzz-coverage corpus conformance same-answers conformance-test clients second-opinion second-opinion-mutants bench bench-smoke start-times fix
+.PHONY: build programs run cluster install package install-test deploy-test upgrade-drill alert-test alert-drill check test sim report-check sim-test sim-coverage crash-images mutants model model-larger kills explore fuzz fuzz-coverage corpus conformance same-answers conformance-test clients second-opinion second-opinion-mutants bench bench-smoke start-times fix
 
 build:
 	cargo build --release $(addprefix -p ,$(sort $(PROGRAMS)))
@@ -75,6 +79,24 @@ package: build
 # Both of these and `cargo install --git` must give a member and tools that work.
 install-test:
 	./tests/install.sh
+
+# What deploy/ has for systemd and containers, with the real programs.
+deploy-test: build
+	./tests/deploy/run.sh $(RELEASE)
+
+# From etcd 3.6 and 3.7 to detcd and back, and from the PREVIOUS detcd, under load (needs Go): docs/upgrade.md. ONLY chooses a story.
+upgrade-drill: build
+	$(if $(PREVIOUS_PROGRAM),,./tests/conformance/previous.sh "$(PREVIOUS)" $(PREVIOUS_BUILD))
+	cd tests/conformance && go run ./cmd/drill upgrade -detcd $(RELEASE)/detcd -previous "$(or $(PREVIOUS_PROGRAM),$(PREVIOUS_BUILD)/quick/detcd)" $(if $(ONLY),-only $(ONLY))
+
+# The alert rules on made-up series, in seconds (needs promtool): docs/alerts.md.
+alert-test:
+	promtool check config deploy/monitoring/prometheus.yml
+	promtool test rules deploy/monitoring/alerts.test.yml
+
+# The same rules and etcd's, on real members with real faults (needs Go, Prometheus, jsonnet and strace). ONLY chooses a fault.
+alert-drill: build alert-test
+	cd tests/conformance && go run ./cmd/drill alerts -detcd $(RELEASE)/detcd $(if $(ONLY),-only $(ONLY))
 
 # All that needs only Rust and a C compiler.
 test:
