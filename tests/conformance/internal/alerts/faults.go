@@ -40,7 +40,7 @@ var faults = []fault{
 		ours:  []string{"DetcdSlowLog", "DetcdSlowStore"},
 		etcds: []string{"etcdHighFsyncDurations", "etcdHighCommitDurations", "etcdGRPCRequestsSlow"},
 	},
-	{name: "lagging-member", clusters: eitherKind, make: stallLog, ours: []string{"DetcdMemberLags"}},
+	{name: "lagging-member", clusters: eitherKind, make: stallDisk, ours: []string{"DetcdMemberLags"}},
 	{name: "slow-network", clusters: []string{"dde"}, make: slowNetwork, etcds: []string{"etcdMemberCommunicationSlow"}},
 	{
 		name: "quota", clusters: []string{"d", "e"}, flags: []string{"--quota-backend-bytes=67108864"}, make: fillStore,

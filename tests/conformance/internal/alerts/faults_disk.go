@@ -23,13 +23,19 @@ import (
 // slowDisk is beyond the highest threshold, which is a second.
 func slowDisk(_ context.Context, s *stage) error { return s.delaySyncs(1100 * time.Millisecond) }
 
-// stallLog holds a follower back for longer than a shortened minute, while the others go on.
-func stallLog(_ context.Context, s *stage) error {
-	return s.delaySyncs(6*time.Second, "--trace-path", filepath.Join(s.subject.WALDir(), "0000000000000000-0000000000000000.wal"))
-}
+// stallDisk holds a follower back for much longer than a shortened minute, while the others go on.
+func stallDisk(_ context.Context, s *stage) error { return s.delaySyncs(15 * time.Second) }
 
 // delaySyncs starts the subject again under strace, which needs no privileges and works for Go and Rust alike.
-func (s *stage) delaySyncs(by time.Duration, options ...string) error {
+//
+// On such a disk a start may never end. So strace delays only the files of another directory,
+// and the subject's directory gets that name once it serves.
+func (s *stage) delaySyncs(by time.Duration) error {
+	usual, err := filepath.EvalSymlinks(s.subject.DataDir())
+	if err != nil {
+		return err
+	}
+	slow := usual + "-slow"
 	program := s.config.Binaries.Etcd
 	if s.isOfDetcd() {
 		program = s.config.Binaries.Detcd
@@ -38,13 +44,26 @@ func (s *stage) delaySyncs(by time.Duration, options ...string) error {
 	strace := []string{
 		"--daemonize", "--follow-forks", "--seccomp-bpf", "--output=syncs.txt",
 		"--trace=fsync,fdatasync", fmt.Sprint("--inject=fsync,fdatasync:delay_exit=", by.Microseconds()),
+		"--trace-path", filepath.Join(slow, "member", "wal", "0000000000000000-0000000000000000.wal"),
+		"--trace-path", s.storeIn(slow),
 	}
 	s.subject.Kill()
 	s.subject.Become(s.subject.Name, "strace", s.subject.DataDir())
-	s.subject.Words = func(_ *process.Member, usual []string) ([]string, error) {
-		return slices.Concat(strace, options, []string{program}, usual), nil
+	s.subject.Words = func(_ *process.Member, words []string) ([]string, error) {
+		return slices.Concat(strace, []string{program}, words), nil
 	}
-	return s.subject.Launch() // it may never count as healthy
+	if err := s.subject.Restart(); err != nil {
+		return err
+	}
+	return errors.Join(os.Rename(usual, slow), os.Symlink(slow, usual))
+}
+
+// storeIn is the file of the subject's store in a data directory.
+func (s *stage) storeIn(dir string) string {
+	if s.isOfDetcd() {
+		return filepath.Join(dir, "member", "lmdb", "data.mdb")
+	}
+	return filepath.Join(dir, "member", "snap", "db")
 }
 
 func fillStore(ctx context.Context, s *stage) error {
@@ -95,10 +114,7 @@ func spoilStore(ctx context.Context, s *stage) error {
 	if _, err := s.subject.Stop(); err != nil {
 		return err
 	}
-	path := filepath.Join(s.subject.DataDir(), "member", "snap", "db")
-	if s.isOfDetcd() {
-		path = filepath.Join(s.subject.DataDir(), "member", "lmdb", "data.mdb")
-	}
+	path := s.storeIn(s.subject.DataDir())
 	data, err := os.ReadFile(path)
 	if err != nil {
 		return err
