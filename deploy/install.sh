@@ -1,5 +1,5 @@
 #!/bin/sh
-# Installs built programs with their manual pages, completions, unit and sample configuration:
+# Installs built programs with their manual pages, completions, unit, sample configuration and files for monitoring:
 #   install.sh BUILT PREFIX [TARGET]
 # The files go to TARGET, if they are to be under PREFIX only later.
 set -eu
@@ -11,6 +11,9 @@ mkdir -p "$target/bin" "$target/lib/systemd/system" "$share/detcd" "$share/man/m
     "$share/bash-completion/completions" "$share/zsh/site-functions" "$share/fish/vendor_completions.d"
 install -s "$built/detcd" "$built/detcdctl" "$built/detcdutl" "$target/bin"
 install -m 644 "$here/detcd.yaml" "$here/../LICENSE" "$share/detcd"
+for file in "$here"/monitoring/*; do
+    case $file in *.test.yml) ;; *) install -D -m 644 -t "$share/detcd/monitoring" "$file" ;; esac
+done
 sed "s|@PREFIX@/bin/detcd|\"$(printf %s "$prefix" | sed 's/[&|]/\\&/g')/bin/detcd\"|" "$here/detcd.service" >"$target/lib/systemd/system/detcd.service"
 
 for tool in detcdctl detcdutl; do
