@@ -12,6 +12,9 @@ initial-advertise-peer-urls: http://127.0.0.1:2380
 # All founders, the same on each. It counts only at the first start.
 initial-cluster: default=http://127.0.0.1:2380
 
+# Lines with their priorities, for journalctl -p.
+#log-outputs: [systemd/journal]
+
 # Without compaction the store grows until it is full. Kubernetes compacts by itself.
 #auto-compaction-retention: 24h
 #quota-backend-bytes: 8589934592

@@ -1,0 +1,51 @@
+#!/usr/bin/env bash
+# Tests what is in deploy/, discovery by DNS, and the commands of docs/deploy.md. That page says what each part needs.
+#   run.sh DIRECTORY_WITH_PROGRAMS [part…]
+# A part has its own network, mounts and processes, so it can take the usual ports and leaves nothing behind.
+# ONLY=word chooses tests by name.
+set -euo pipefail
+here=$(dirname "$(realpath "$0")")
+fail() { echo "$*" >&2; exit 1; }
+
+[ $# -gt 0 ] || fail "usage: $0 DIRECTORY_WITH_PROGRAMS [systemd container kubernetes srv manual srv-etcd apiserver]"
+BUILT=$(realpath "$1")
+shift
+[ $# -gt 0 ] || set -- systemd container kubernetes srv manual ${ETCD:+srv-etcd}
+for part; do grep -qs "def test_.*${ONLY:-}" "$here/test_${part//-/_}.py" || fail "there are no such tests: $part ${ONLY:-}"; done
+for program in "$BUILT"/{detcd,detcdctl,detcdutl} python3 unshare ip; do
+    command -v "$program" >/dev/null || fail "missing: $program"
+done
+{ [ "$(id -u)" = 0 ] && unshare --net --mount true; } || fail 'missing: root, with the right to make namespaces'
+
+# Not in /tmp, which may be memory: a test of a limit for memory needs a disk.
+SCRATCH=$(mktemp -d /var/tmp/detcd-deploy.XXXXXX)
+ETCD=${ETCD:+$(realpath "$ETCD")}
+export BUILT SCRATCH ETCD PATH=$BUILT:$PATH:/usr/sbin:/sbin PYTHONDONTWRITEBYTECODE=1
+unset "${!ETCD_@}" "${!ETCDCTL_@}" NOTIFY_SOCKET {http,https,all}_proxy {HTTP,HTTPS,ALL}_PROXY
+touch "$SCRATCH/cgroups"
+
+clean() {
+    jobs -p | xargs -r kill -KILL
+    wait
+    # Cgroups outlive namespaces, and can go only after their last process.
+    while read -r cgroup; do
+        for _ in {1..100}; do
+            find "$cgroup" -depth -type d -delete 2>/dev/null && continue 2
+            sleep 0.1
+        done
+        echo "cannot remove $cgroup" >&2
+    done <"$SCRATCH/cgroups"
+    rm -rf "$SCRATCH"
+}
+trap clean EXIT
+
+failed=()
+cd "$here"
+for part; do
+    echo "== $part"
+    unshare --net --mount --uts --ipc --pid --kill-child --mount-proc \
+        python3 -m unittest --verbose ${ONLY:+-k "$ONLY"} "test_${part//-/_}" &
+    wait $! || failed+=("$part")
+done
+[ ${#failed[@]} = 0 ] || fail "failed: ${failed[*]}"
+echo "passed: $*"
