@@ -1,0 +1,21 @@
+#!/bin/sh
+# What a container runtime does: a read-only root, a volume, files for names, and a user without capabilities.
+#   enter-image.sh ROOT ETC VOLUME MOUNT_POINT USER:GROUP 'VARIABLE=value …' COMMAND…
+set -eu
+[ $$ = 1 ] || { echo 'this must be process 1 of new namespaces' >&2; exit 1; }
+root=$1 etc=$2 volume=$3 mount_point=$4 user=$5 variables=$6
+shift 6
+
+mkdir -p "$root/proc" "$root/sys/fs/cgroup" "$root/dev" "$root$mount_point"
+touch "$root/etc/hosts" "$root/etc/resolv.conf"
+mount --bind -o ro "$root" "$root"
+mount --bind "$volume" "$root$mount_point"
+mount -t proc proc "$root/proc"
+# The number of threads follows from the limit that is found here.
+mount --rbind -o ro /sys/fs/cgroup "$root/sys/fs/cgroup"
+mount -t tmpfs -o mode=755 none "$root/dev"
+cp -a /dev/null /dev/urandom "$root/dev"
+for file in hosts resolv.conf; do mount --bind -o ro "$etc/$file" "$root/etc/$file"; done
+# shellcheck disable=SC2086 # A word for each variable.
+exec setpriv --no-new-privs --inh-caps=-all env -i $variables \
+    "$(command -v unshare)" --root="$root" --wd="$mount_point" --setuid="${user%:*}" --setgid="${user#*:}" "$@"
