@@ -1,0 +1,100 @@
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: detcd
+spec:
+  serviceName: detcd-members
+  # Another number alone adds or removes no member.
+  replicas: 3
+  # The first member does not get ready without a second one.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: detcd
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: detcd
+    spec:
+      automountServiceAccountToken: false
+      # A service named etcd would give variables that look like flags.
+      enableServiceLinks: false
+      terminationGracePeriodSeconds: 30
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 65532
+        runAsGroup: 65532
+        fsGroup: 65532
+        # Otherwise each start opens the data directory to the group.
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      affinity:
+        podAntiAffinity:
+          # Only preferred, so that it can be tried on one node.
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels:
+                    app.kubernetes.io/name: detcd
+      containers:
+        - name: detcd
+          image: localhost/detcd:0.1.0
+          env:
+            - name: POD
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - name: DOMAIN
+              value: detcd-members.$(NAMESPACE).svc
+          # Further flags, as ETCD_ variables. A change of them restarts no pod.
+          envFrom:
+            - configMapRef: {name: detcd, optional: true}
+          args:
+            - --name=$(POD)
+            # Below the volume, whose own mode and owner Kubernetes decides.
+            - --data-dir=/var/lib/detcd/data
+            - --listen-client-urls=http://0.0.0.0:2379
+            - --listen-peer-urls=http://0.0.0.0:2380
+            - --listen-metrics-urls=http://0.0.0.0:2381
+            - --advertise-client-urls=http://$(POD).$(DOMAIN):2379
+            - --initial-advertise-peer-urls=http://$(POD).$(DOMAIN):2380
+            - --initial-cluster=detcd-0=http://detcd-0.$(DOMAIN):2380,detcd-1=http://detcd-1.$(DOMAIN):2380,detcd-2=http://detcd-2.$(DOMAIN):2380
+          ports:
+            - {name: client, containerPort: 2379}
+            - {name: peer, containerPort: 2380}
+            - {name: metrics, containerPort: 2381}
+          # Half an hour to load or import a store.
+          startupProbe:
+            httpGet: {path: /livez, port: metrics}
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 900
+          # It does not ask for a leader: a restart brings no majority back.
+          livenessProbe:
+            httpGet: {path: /livez, port: metrics}
+            periodSeconds: 10
+            timeoutSeconds: 10
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: metrics}
+            periodSeconds: 5
+            timeoutSeconds: 3
+          resources:
+            requests: {cpu: 500m, memory: 1Gi}
+            limits: {cpu: 2000m, memory: 2Gi}
+          securityContext:
+            readOnlyRootFilesystem: true
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/detcd}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          # The store's quota of 2 GiB, copies for a defragmentation and a backup, and the log.
+          requests: {storage: 10Gi}
