@@ -17,8 +17,10 @@ pub const TENANTS_MAX: usize = 1_024;
 
 /// The requests of this time may come at once.
 const BURST: Duration = Duration::from_secs(1);
+/// They are let in at twice the rate, or one in this time if that is faster, so that others do not stand behind all of them.
+const BURST_PAUSE_MAX: Duration = Duration::from_millis(1);
 /// Between two refusals of one tenant, and the longest that one is held back. Clients that ask again at once would otherwise take all processors for being refused.
-const REFUSAL_PAUSE: Duration = Duration::from_millis(2);
+const REFUSAL_PAUSE: Duration = Duration::from_millis(5);
 const REFUSAL_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// What a tenant may have; `None` for any amount.
@@ -107,6 +109,8 @@ pub struct Tenant {
     inexact_since: Option<i64>,
     /// When the requests so far are paid for, at its rate.
     paid_at: Duration,
+    /// When the next request may go on.
+    next_turn: Duration,
     last_refusal: Duration,
 }
 
@@ -124,6 +128,15 @@ impl Tenant {
             Some(0) => Duration::MAX,
             Some(rate) => self.paid_at.max(now) + Duration::from_nanos(1_000_000_000 / rate),
         }
+    }
+
+    /// Answers how long the request waits for its turn.
+    fn charge(&mut self, now: Duration) -> Duration {
+        let (due, turn) = (self.due(now), self.next_turn.max(now));
+        self.next_turn = turn + BURST_PAUSE_MAX.min(due.saturating_sub(self.paid_at.max(now)) / 2);
+        self.paid_at = due;
+        self.admitted += 1;
+        turn - now
     }
 
     /// What does not grow always has room, so that whoever is beyond a quota can get back below it.
@@ -242,25 +255,23 @@ impl Tenants {
         tenant.inexact_since.take_if(|since| *since <= count.revision);
     }
 
-    /// Lets a request in at `now`, counted from any fixed moment, and reserves its room until [`Self::release`].
+    /// Lets a request in at `now`, counted from any fixed moment, and reserves its room until [`Self::release`]. Answers how long it waits for its turn.
     ///
     /// # Errors
     /// The first quota that it is beyond. Then it has cost no tenant anything.
-    pub fn admit(&mut self, demand: &Demand, now: Duration) -> Result<(), Exceeded> {
+    pub fn admit(&mut self, demand: &Demand, now: Duration) -> Result<Duration, Exceeded> {
         for (prefix, growth) in demand {
             let reserved = self.reserved.get(prefix).copied().unwrap_or_default();
             if let Some(resource) = self.by_prefix.get(prefix).and_then(|tenant| tenant.lacks(*growth, reserved, now)) {
                 return Err(Exceeded { prefix: prefix.clone(), resource });
             }
         }
-        for (prefix, growth) in demand {
-            self.reserve(prefix, *growth);
-            if let Some(tenant) = self.by_prefix.get_mut(prefix) {
-                tenant.paid_at = tenant.due(now);
-                tenant.admitted += 1;
-            }
-        }
-        Ok(())
+        demand.iter().for_each(|(prefix, growth)| self.reserve(prefix, *growth));
+        Ok(demand
+            .keys()
+            .filter_map(|prefix| Some(self.by_prefix.get_mut(prefix)?.charge(now)))
+            .max()
+            .unwrap_or_default())
     }
 
     /// A request that was let in is over.
@@ -331,11 +342,19 @@ mod tests {
     }
 
     #[test]
+    fn requests_that_come_at_once_take_turns() {
+        for (rate, micros) in [(10, [0, 1_000, 2_000]), (10_000, [0, 50, 100])] {
+            let mut tenants = with(Quota { rate: Some(rate), ..Quota::default() });
+            assert_eq!([(); 3].map(|()| tenants.admit(&demand(0), NOW).unwrap().as_micros()), micros);
+        }
+    }
+
+    #[test]
     fn room_is_reserved_until_a_request_is_over() {
         let mut tenants = with(Quota { keys: Some(3), ..Quota::default() });
         assert_eq!([2, 2, 1, 0].map(|count| tenants.admit(&demand(count), NOW).is_ok()), [true, false, true, true]);
         tenants.release(&demand(2));
-        assert_eq!(tenants.admit(&demand(2), NOW), Ok(()));
+        assert_eq!(tenants.admit(&demand(2), NOW), Ok(Duration::ZERO));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! Invariant: nobody spends a tenant's quota on what they have no right to, and only administrators change quotas.
 
 use std::sync::Mutex;
+use std::time::Duration;
 
 use bytes::Bytes;
 use detcd_core::apply::permit::{self, Action};
@@ -131,7 +132,12 @@ impl<B: Backend> ServerContext<B> {
             }
             let admitted = self.store().tenants().admit(&demand, self.admission().began.elapsed());
             match admitted {
-                Ok(()) => return Ok(Some(Reservation(self.store(), demand))),
+                Ok(wait) => {
+                    let room = Reservation(self.store(), demand);
+                    hold_back(caller, wait).await;
+                    caller.enter(Phase::Other);
+                    return Ok(Some(room));
+                }
                 Err(exceeded) if is_up_to_date || exceeded.resource == Resource::Rate => {
                     return Err(self.refuse(caller, &exceeded).await);
                 }
@@ -189,12 +195,19 @@ impl<B: Backend> ServerContext<B> {
             tracing::warn!(prefix = excerpt(&exceeded.prefix), resource, hint, "a prefix has reached its quota");
         }
         let delay = self.store().tenants().refuse(exceeded, began.elapsed());
-        caller.enter(Phase::Quota);
-        tokio::time::sleep(delay).await;
+        hold_back(caller, delay).await;
         status::status(match exceeded.resource {
             Resource::Rate => status::unanswered(ProposeError::TooManyRequests),
             Resource::Bytes | Resource::Keys => status::rejected(Rejected::NoSpace),
         })
+    }
+}
+
+async fn hold_back(caller: &Caller, time: Duration) {
+    // No timer is finer.
+    if Duration::from_millis(1) < time {
+        caller.enter(Phase::Quota);
+        tokio::time::sleep(time).await;
     }
 }
 

@@ -28,7 +28,7 @@ pub enum Phase {
     Store,
     /// The driver, which never told what for.
     Unanswered,
-    /// The moment for its refusal, since it is beyond a tenant's quota.
+    /// Its turn among the requests of a tenant, or among their refusals.
     Quota,
     /// Anything else.
     Other,
@@ -103,7 +103,7 @@ impl Timeline {
         self.0.client
     }
 
-    /// Whether it is late on purpose.
+    /// Whether it has ended late on purpose.
     #[must_use]
     pub fn is_held_back(&self) -> bool {
         matches!(self.lock().last(), Some((Phase::Quota, _)))
