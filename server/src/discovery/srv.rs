@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use detcd_io::boot::options::StartOptions;
 use detcd_io::boot::url::{self, Url};
+use detcd_server::log::repeats::Repeats;
 use domain::base::{Name, Rtype};
 use domain::rdata::Srv;
 use domain::resolv::StubResolver;
@@ -33,10 +34,14 @@ pub(super) async fn founders(domain: &str, suffix: &str, asked: &StartOptions) -
             .map_err(|error| DiscoveryError::BadDomain(error.to_string()))
     };
     let sets = [("https", name("_etcd-server-ssl")?), ("http", name("_etcd-server")?)];
-    let (names, end) = (Names::default(), Instant::now() + PATIENCE);
+    let (names, end, mut told) = (Names::default(), Instant::now() + PATIENCE, Repeats::new(8));
     loop {
         match async { named(&listed(&sets).await?, asked, &names).await }.await {
-            Err(error) if Instant::now() < end => tracing::warn!(%error, hint = error.hint(), "waiting for DNS"),
+            Err(error) if Instant::now() < end => {
+                if told.may_tell(error.to_string()) {
+                    tracing::warn!(%error, hint = error.hint(), "waiting for DNS");
+                }
+            }
             found => return found,
         }
         sleep(PAUSE).await;
