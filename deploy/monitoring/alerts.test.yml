@@ -338,3 +338,13 @@ tests:
               cause: A file is damaged, or key and certificate do not belong together. The earlier ones are still in use.
               next_step: Follow the hint in its log before you restart it.
       - {alertname: DetcdCertificateUnusable, eval_time: 14m}
+
+  - name: a team at its quota
+    interval: 1m
+    input_series:
+      - series: grpc_server_handled_total{job="detcd", instance="a", grpc_type="unary", grpc_method="Put", grpc_code="ResourceExhausted"}
+        values: 0+100x30
+      - series: etcd_server_prefix_refusals_total{job="detcd", instance="a", prefix="/a/", resource="rate"}
+        values: 0+100x30
+    alert_rule_test:
+      - {alertname: DetcdRequestsFail, eval_time: 20m}

@@ -65,11 +65,13 @@ groups:
           cause: It runs out of memory, its disk fails, or a probe has it killed.
           next_step: Read its log before the latest start, and ask its supervisor why it ended.
 
-      # Streams end with errors when clients leave, and the other codes are the client's mistakes.
+      # Streams end with errors when clients leave, and the other codes are the client's mistakes. So is being beyond the quota of a prefix.
       - alert: DetcdRequestsFail
         expr: |
           sum by (job, grpc_method) (rate(grpc_server_handled_total{job=~".*etcd.*", grpc_type="unary",
-            grpc_code=~"Unavailable|DeadlineExceeded|ResourceExhausted|DataLoss|Internal|Unknown"}[5m]))
+            grpc_code=~"Unavailable|DeadlineExceeded|ResourceExhausted|DataLoss|Internal|Unknown"}[5m])
+            unless (grpc_server_handled_total{grpc_code="ResourceExhausted"}
+              and on (job, instance) rate(etcd_server_prefix_refusals_total[5m]) > 0))
             /
           sum by (job, grpc_method) (rate(grpc_server_handled_total{job=~".*etcd.*", grpc_type="unary"}[5m])) > 0.05
         for: 10m
