@@ -18,8 +18,8 @@ DIRECTORY ?= /tmp/detcd-cluster
 PROGRAMS ?= detcd-server detcd-ctl
 # The name of earlier releases.
 OVERRIDES ?= $(LESS)
-# Where cargo puts releases.
-RELEASE = $(abspath $(or $(CARGO_TARGET_DIR),target))/release
+# Where cargo puts releases. PREBUILT is a directory of programs to take instead, which are not built again.
+RELEASE = $(abspath $(or $(PREBUILT),$(or $(CARGO_TARGET_DIR),target)/release))
 # Of `run` and `cluster`: `quick` builds soonest, and `release` is for real work and for measuring.
 PROFILE ?= quick
 BUILT = $(dir $(RELEASE))$(PROFILE)
@@ -51,7 +51,7 @@ KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2
 .PHONY: build programs run cluster install package install-test deploy-test upgrade-drill alert-test alert-drill check test sim report-check sim-test sim-coverage crash-images mutants model model-larger kills explore fuzz fuzz-coverage corpus conformance same-answers conformance-test clients second-opinion second-opinion-mutants bench bench-smoke start-times fix
 
 build:
-	cargo build --release $(addprefix -p ,$(sort $(PROGRAMS)))
+	$(if $(PREBUILT),@true,cargo build --release $(addprefix -p ,$(sort $(PROGRAMS))))
 
 # In one call: built apart, they would have their libraries built apart, too.
 bench bench-smoke start-times: PROGRAMS += detcd-bench
@@ -80,9 +80,9 @@ package: build
 install-test:
 	./tests/install.sh
 
-# What deploy/ has for systemd and containers, with the real programs.
+# What deploy/ has for systemd and containers, with the real programs. PARTS chooses.
 deploy-test: build
-	./tests/deploy/run.sh $(RELEASE)
+	./tests/deploy/run.sh $(RELEASE) $(PARTS)
 
 # From etcd 3.6 and 3.7 to detcd and back, and from the PREVIOUS detcd, under load (needs Go): docs/upgrade.md. ONLY chooses a story.
 upgrade-drill: build
