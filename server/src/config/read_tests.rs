@@ -651,3 +651,9 @@ fn files_are_read_as_people_windows_and_helm_write_them() {
         assert_eq!(refusal(&read), format!("1: error converting YAML to JSON: yaml: {cause}"));
     }
 }
+
+#[test]
+fn a_flag_that_has_another_name_in_the_file_is_told_that_one() {
+    let lines = format!("{:?}", outcome("--config-file=f", "", "discovery-token: t").lines);
+    assert!(lines.contains("the nested key discovery-config.token"), "{lines}");
+}

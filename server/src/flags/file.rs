@@ -94,7 +94,11 @@ fn section(
             }
         } else {
             let line = Line::new(Severity::Warn, "unrecognized key in the configuration file");
-            lines.push(line.with("key", key));
+            let meant = FLAGS.iter().find(|flag| flag.name == key).and_then(|flag| flag.yaml);
+            let mut line = line.with("key", key);
+            line.fields
+                .extend(meant.map(|path| ("hint", format!("in a file this flag is the nested key {path}").into())));
+            lines.push(line);
         }
     }
     Ok(())
