@@ -35,6 +35,8 @@ pub(crate) enum DiscoveryError {
     BadFounder { key: String },
     #[error("discovery: another founder has registered with the same name")]
     NameTaken { key: String },
+    #[error("discovery: another founder has registered with the same peer URL")]
+    UrlTaken,
     #[error("discovery: cluster is full")]
     Full,
     #[error("discovery token was already used: this member has run in the cluster that was founded with it")]
@@ -69,6 +71,7 @@ impl DiscoveryError {
             Self::NoSize { key } | Self::BadSize { key } => format!("put the number of founders into the key {key} of the discovery service, or correct --discovery-token"),
             Self::BadFounder { key } => format!("delete the key {key} of the discovery service, or take a new token"),
             Self::NameTaken { key } => format!("give each founder its own --name; if that one is this member at an earlier address, delete the key {key} of the discovery service"),
+            Self::UrlTaken => "give each founder its own --initial-advertise-peer-urls".to_owned(),
             Self::Full => "a token founds one cluster: take a new one for a new cluster, or join this one by 'member add' and --initial-cluster-state=existing".to_owned(),
             Self::TokenUsed => "it has lost its data directory: remove it and add it anew, with --initial-cluster-state=existing. A new cluster needs a new token".to_owned(),
         }

@@ -96,7 +96,7 @@ impl Registry {
 
     async fn found(&self, asked: &StartOptions) -> Result<String, Setback> {
         let own_key = format!("{}/members/{}", self.prefix, member_id(&asked.advertise_peer_urls, &asked.token));
-        let (own, mut told) = (cluster_of_one(&asked.name, &asked.advertise_peer_urls), 0);
+        let (own, mut told, mut has_put) = (cluster_of_one(&asked.name, &asked.advertise_peer_urls), 0, false);
         loop {
             let size = self.size().await?;
             let founders = self.first(size).await?;
@@ -106,6 +106,9 @@ impl Registry {
             }
             check(&founders, (&own_key, &asked.name))?;
             if registered.is_none_or(|(_, urls)| *urls != own) {
+                if std::mem::replace(&mut has_put, true) && registered.is_some() {
+                    return Err(DiscoveryError::UrlTaken.into());
+                }
                 let put =
                     pb::PutRequest { key: own_key.clone().into(), value: own.clone().into(), ..Default::default() };
                 self.kv.clone().put(self.request(put)).await?;

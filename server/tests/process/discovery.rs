@@ -37,7 +37,11 @@ async fn a_token_founds_one_cluster() {
     assert_refused(&a, "size key is bad");
     kv.put(size("2\r\n")).await.unwrap();
 
+    let copy = founder(directory.path(), "copy", &endpoints).with(&["--initial-advertise-peer-urls", &a.peer_url()]);
+    let _copy = copy.spawn();
+    copy.logs("waiting for peers").await;
     let first = a.spawn();
+    copy.logs("the same peer URL").await;
     a.logs("waiting for peers").await;
     assert_refused(&twin, "the same name");
     // Neither a founder that starts again nor a service that comes late is in the way.
