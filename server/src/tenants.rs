@@ -9,7 +9,7 @@ use bytes::Bytes;
 use detcd_core::apply::permit::{self, Action};
 use detcd_core::command::{Command, DeleteRangeRequest, Op, PutRequest, TxnRequest};
 use detcd_core::mvcc::key_range::KeyRange;
-use detcd_core::mvcc::{ReadPoint, View as _};
+use detcd_core::mvcc::{KeyValue, ReadPoint, View as _};
 use detcd_core::reply::Rejected;
 use detcd_core::tenant::{Demand, Exceeded, QUOTAS, Resource, Usage};
 use detcd_io::clock::Instant;
@@ -155,6 +155,8 @@ impl<B: Backend> ServerContext<B> {
         };
         match part {
             Part::Read(key) => Ok(touched(key)),
+            // A busy tenant must be able to let go of a lock. The put of the key has paid for it.
+            Part::Delete(delete) if delete.range_end.is_empty() && self.row(&delete.key).is_some() => Ok(Demand::new()),
             Part::Delete(delete) => Ok(touched(&delete.key)),
             Part::Put(put) => {
                 if let Some(prefix) = put.key.strip_prefix(QUOTAS) {
@@ -180,11 +182,14 @@ impl<B: Backend> ServerContext<B> {
         }
     }
 
-    fn growth(&self, put: &PutRequest) -> Usage {
+    /// One that cannot be read counts as none. If that is damage, apply meets it, too.
+    fn row(&self, key: &[u8]) -> Option<KeyValue> {
         let view = self.store().view();
-        // A row that cannot be read gives no room back. If that is damage, apply meets it, too.
-        let row = view.key_at(&put.key, ReadPoint::now(&view).at).and_then(|found| view.row(found.modified).ok());
-        let before = row.map(|row| Usage::of(&row.key, &row.value)).unwrap_or_default();
+        view.row(view.key_at(key, ReadPoint::now(&view).at)?.modified).ok()
+    }
+
+    fn growth(&self, put: &PutRequest) -> Usage {
+        let before = self.row(&put.key).map(|row| Usage::of(&row.key, &row.value)).unwrap_or_default();
         (Usage::of(&put.key, &put.value) - before).max(Usage::default())
     }
 

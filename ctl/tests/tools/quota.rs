@@ -19,11 +19,11 @@ fn who_is_beyond_a_quota_gets_the_error_of_its_kind_and_nobody_else() {
 
     member.run("detcdctl quota set a/ --bytes none --rate 0; detcdctl get '' --prefix; detcdctl get b/1");
     for command in
-        ["detcdctl get a/2", "detcdctl del a/2", "detcdctl put a/2 x", r"printf '\nget a/2\n\n\n' | detcdctl txn"]
+        ["detcdctl get a/2", "detcdctl del a/none", "detcdctl put a/2 x", r"printf '\nget a/2\n\n\n' | detcdctl txn"]
     {
         member.refuses(command, 1, "etcdserver: too many requests");
     }
-    member.run("detcdctl quota remove a/; detcdctl put a/4 x");
+    member.run("detcdctl del a/2; detcdctl quota remove a/; detcdctl put a/4 x");
     member.refuses("detcdctl quota remove a/", 1, "has no quota");
     member.refuses(r#"detcdctl put /_detcd/quota/a/ '{"key":1}'"#, 1, "unknown field `key`");
 }
