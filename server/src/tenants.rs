@@ -28,6 +28,8 @@ use crate::timeline::Phase;
 
 /// Different refusals that the log tells in a while.
 const TOLD_MAX: usize = 32;
+/// Between two looks whether a tenant is counted.
+const COUNT_POLL: Duration = Duration::from_millis(10);
 
 /// What a member keeps for letting requests in.
 #[derive(Debug)]
@@ -127,8 +129,12 @@ impl<B: Backend> ServerContext<B> {
             }
             let info = self.identify(caller).await.map_err(|why| status::status(status::rejected(why)))?;
             if permit::check(&self.store().view(), &info, action).is_err() {
-                // It is refused on its usual way.
-                return Ok(None);
+                // It is refused on its usual way. But a write is judged by the log, which may have a grant that is not here yet.
+                if std::mem::replace(&mut is_up_to_date, true) || !matches!(action, Action::Apply(_)) {
+                    return Ok(None);
+                }
+                self.read_barrier(caller).await?;
+                continue;
             }
             let admitted = self.store().tenants().admit(&demand, self.admission().began.elapsed());
             match admitted {
@@ -142,9 +148,21 @@ impl<B: Backend> ServerContext<B> {
                     return Err(self.refuse(caller, &exceeded).await);
                 }
                 // The client may just have made room, at another member.
-                Err(_) => self.read_barrier(caller).await?,
+                Err(exceeded) => {
+                    self.read_barrier(caller).await?;
+                    self.wait_for_count(caller, &exceeded.prefix).await;
+                }
             }
             is_up_to_date = true;
+        }
+    }
+
+    /// A large delete gives its room back only once the rest is counted.
+    async fn wait_for_count(&self, caller: &Caller, prefix: &[u8]) {
+        let end = Instant::now() + self.limits().timeout;
+        let is_counting = || self.store().tenants().all().get(prefix).is_some_and(|tenant| tenant.used().is_none());
+        while is_counting() && Instant::now() < end {
+            hold_back(caller, COUNT_POLL).await;
         }
     }
 

@@ -62,9 +62,9 @@ impl<B: Backend> ReadView<B> {
         let (mut changes, mut keys) = (TenantChanges { quotas, ..TenantChanges::default() }, BTreeMap::new());
         let (tenants, mut replaced) = (self.store.tenants(), 0);
         for ((key, value), event) in writes().zip(&outcome.events) {
-            for prefix in tenants.of(key) {
+            for (nth, prefix) in tenants.of(key).enumerate() {
                 changes.usage.entry(prefix.clone()).or_default();
-                replaced += usize::from(event.prev.is_some());
+                replaced += usize::from(nth == 0 && event.prev.is_some());
                 changes.is_estimated = ROWS_MAX < replaced;
                 // A transaction may write a key twice. Deletes that are too many are left to a count.
                 if !changes.is_estimated || value.is_some() {

@@ -78,3 +78,16 @@ async fn writes_at_the_same_time_do_not_get_beyond_a_quota() {
     let answers = join_all((0..100).map(|number| txn(&cluster.nodes[0], [put(number, 1)]))).await;
     assert!((1..=10).contains(&answers.iter().flatten().count()), "{answers:?}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_room_of_a_large_delete_can_be_used_at_once() {
+    let cluster = Cluster::of_with(1, &["--max-txn-ops=1000"]).await;
+    let (node, thousand) = (&cluster.nodes[0], |at: u64| (at * 1_000..(at + 1) * 1_000).map(|number| put(number, 1)));
+    node.put("/_detcd/quota/a/", r#"{"keys":50000}"#).await;
+    for at in 10..60 {
+        txn(node, thousand(at)).await.unwrap();
+    }
+    txn(node, [delete_from(59)]).await.unwrap();
+    txn(node, thousand(59)).await.unwrap();
+    txn(node, [put(1, 1)]).await.unwrap_err();
+}
