@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 /// The key of a quota is this and its prefix. These keys belong to no tenant.
 pub const QUOTAS: &[u8] = b"/_detcd/quota/";
-/// How many tenants there may be. Each has series of metrics.
+/// Tenants at which further quotas are refused. Each has series of metrics.
 pub const TENANTS_MAX: usize = 1_024;
 
 /// The requests of this time may come at once.

@@ -11,13 +11,13 @@ use detcd_core::command::{Command, DeleteRangeRequest, Op, PutRequest, TxnReques
 use detcd_core::mvcc::key_range::KeyRange;
 use detcd_core::mvcc::{KeyValue, ReadPoint, View as _};
 use detcd_core::reply::Rejected;
-use detcd_core::tenant::{Demand, Exceeded, QUOTAS, Resource, Usage};
+use detcd_core::tenant::{Demand, Exceeded, QUOTAS, Resource, TENANTS_MAX, Usage};
 use detcd_io::clock::Instant;
+use detcd_io::codec::quota;
 use detcd_io::handle::ProposeError;
 use detcd_io::stats::slow::excerpt;
 use detcd_io::store::Store;
 use detcd_io::store::backend::Backend;
-use detcd_io::store::tenants::check_quota;
 use tonic::Status;
 
 use crate::auth::Caller;
@@ -178,7 +178,10 @@ impl<B: Backend> ServerContext<B> {
             Part::Delete(delete) => Ok(touched(&delete.key)),
             Part::Put(put) => {
                 if let Some(prefix) = put.key.strip_prefix(QUOTAS) {
-                    let checked = check_quota(&self.store().tenants(), prefix, &put.value);
+                    let checked = match self.store().tenants().has_place_for(prefix) {
+                        true => quota::decode(&put.value),
+                        false => Err(format!("there are {TENANTS_MAX} already")),
+                    };
                     checked.map_err(|cause| Status::invalid_argument(format!("detcd: invalid quota: {cause}")))?;
                 }
                 let mut demand = touched(&put.key);

@@ -11,7 +11,7 @@ use detcd_core::apply::{Outcome, Write};
 use detcd_core::ids::Revision;
 use detcd_core::mvcc::key_range::KeyRange;
 use detcd_core::mvcc::{KeyValue, Scan, View as _};
-use detcd_core::tenant::{Count, QUOTAS, Quota, TENANTS_MAX, Tenants, Usage};
+use detcd_core::tenant::{Count, QUOTAS, Tenants, Usage};
 use tokio::sync::Notify;
 
 use super::backend::Backend;
@@ -139,7 +139,7 @@ impl<B: Backend> Store<B> {
                         "a quota does not count"
                     )
                 };
-                check_quota(&tenants, prefix, value).inspect_err(warn).ok()
+                quota::decode(value).inspect_err(warn).ok()
             });
             tenants.on_quota(prefix, quota);
         }
@@ -183,17 +183,5 @@ impl<B: Backend> Store<B> {
                 return Ok(());
             }
         }
-    }
-}
-
-/// The quota that a prefix gets by this value.
-///
-/// # Errors
-/// Why it gets none.
-pub fn check_quota(tenants: &Tenants, prefix: &[u8], value: &[u8]) -> Result<Quota, String> {
-    if tenants.has_place_for(prefix) {
-        quota::decode(value)
-    } else {
-        Err(format!("there are {TENANTS_MAX} quotas already"))
     }
 }
