@@ -27,7 +27,7 @@ const HINTS: [(&str, &str); 17] = [
     ("root user does not exist", "make one first: detcdctl user add root"),
     (
         "database space exceeded",
-        "detcdctl top shows what fills the store; then compaction, defrag and alarm disarm. Without an alarm, see detcdctl quota list",
+        "detcdctl top shows what fills the store; then compaction, defrag and alarm disarm. Without an alarm, the disk is full or the prefix is at its quota (detcdctl quota list, as root)",
     ),
     ("has been compacted", "ask for a later revision; an older backup may have this one (detcdutl history)"),
     ("future revision", "detcdctl endpoint status -w fields shows the revision"),

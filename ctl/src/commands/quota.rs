@@ -1,7 +1,7 @@
 //! `quota`: what the keys of a prefix may take.
 
 use bytes::Bytes;
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 use detcd_core::tenant::{QUOTAS, Quota};
 use detcd_io::codec::quota::encode;
 use detcd_proto::detcdpb::{PrefixQuota, QuotasRequest};
@@ -12,7 +12,7 @@ use crate::client::Client;
 use crate::command_line::Word;
 use crate::failure::{Exit, Outcome};
 use crate::output::json::{self, Object};
-use crate::output::{table, text};
+use crate::output::{note, table, text};
 
 /// Quotas by key prefix, so that many teams can share one cluster.
 #[derive(Subcommand)]
@@ -27,10 +27,11 @@ pub(super) enum Quotas {
 }
 
 #[derive(Args)]
+#[command(group = ArgGroup::new("limits").args(["bytes", "keys", "rate"]).multiple(true).required(true))]
 pub(super) struct Set {
     prefix: Word,
     /// Bytes of keys and values, without history: 500MB, 1.5GiB, or none.
-    #[arg(long, value_parser = limit, required_unless_present_any = ["keys", "rate"])]
+    #[arg(long, value_parser = limit)]
     bytes: Option<Limit>,
     /// Keys: 10000, 10k, or none.
     #[arg(long, value_parser = limit)]
@@ -58,6 +59,11 @@ impl Quotas {
                 };
                 let put = pb::PutRequest { key: key(&prefix), value: encode(quota).into(), ..Default::default() };
                 let response = client.call(put).await?;
+                match prefix.0.last() {
+                    None => note("Warning: the empty prefix holds for all keys, those of health checks too"),
+                    Some(b'*') => note("Warning: the * is part of the prefix; leave it out for all keys that begin so"),
+                    Some(_) => {}
+                }
                 context
                     .printer
                     .answer()
@@ -138,7 +144,8 @@ fn limit(text: &str) -> Result<Limit, &'static str> {
     }
     let (letter, base) = unit.strip_suffix('i').map_or((unit, 1000_f64), |letter| (letter, 1024.0));
     let (_, power) = ["k", "m", "g", "t"].into_iter().zip(1..).find(|(name, _)| *name == letter).ok_or(WRONG)?;
-    Ok(Limit(Some((digits.parse::<f64>().map_err(|_| WRONG)? * base.powi(power)).round() as u64)))
+    let amount = (digits.parse::<f64>().map_err(|_| WRONG)? * base.powi(power)).round();
+    if amount < u64::MAX as f64 { Ok(Limit(Some(amount as u64))) } else { Err("it is too large: write none") }
 }
 
 #[cfg(test)]
@@ -152,7 +159,7 @@ mod tests {
         {
             assert_eq!(limit(text).unwrap().0, Some(expected), "{text}");
         }
-        for text in ["", "-1", "1,5G", "1.000", "k", "3x"] {
+        for text in ["", "-1", "1,5G", "1.000", "k", "3x", "99999999999TB"] {
             assert!(limit(text).is_err(), "{text}");
         }
     }
