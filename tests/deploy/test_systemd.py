@@ -75,7 +75,7 @@ class Systemd(Test):
         status = self.inside("cat", f"/proc/{pid}/status")
         for line in (r"Uid:\t[1-9]", r"CapBnd:\t0+\n", r"NoNewPrivs:\t1", r"Seccomp:\t2"):
             self.assertRegex(status, line)
-        self.assertIn("Read-only", run(*self.enter, "touch", f"/proc/{pid}/root/var/lib/other", fails=True))
+        self.assertIn("Read-only", run(*self.enter, "touch", f"/proc/{pid}/root/etc/other", fails=True))
         for command in ("put a 1", "compact 2 --physical", "defrag", "user add root:top", "user grant-role root root"):
             ctl(*command.split())
         ctl("auth", "enable")
