@@ -216,6 +216,8 @@ async fn looked_up(config: &Config, ports: &mut Ports) -> Result<StartOptions, D
         // A member that cannot start even alone must not take a founder's place.
         asked.initial_cluster = cluster_of_one(&asked.name, &asked.advertise_peer_urls);
         if !matches!(plan(&found, &asked, &machine), Ok(_) | Err(StartRefusal::NobodyToJoin)) {
+            // Boot says why. Should the obstacle be gone by then, it must not found a cluster of one.
+            asked.initial_cluster.clear();
             return Ok(asked);
         }
         ports.starting.never_ran();
