@@ -1,22 +1,22 @@
 //! A new bbolt file of the rows of a source, with some of them changed on the way: one pass, in bounded memory.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use detcd_io::bbolt::write::Writer;
+use detcd_io::bbolt::write::{METAS_BYTES, Writer};
 use detcd_io::fault::Fault;
 use detcd_io::store::buckets::Bucket;
-use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 
+use super::direct_writer::DirectWriter;
 use super::inherit_owner;
 use super::source::Source;
 use crate::new_file::NewFile;
 use crate::output::progress::Progress;
 
-/// What is gathered before it is written.
-const WRITE_BYTES: usize = 1 << 20;
+/// What is gathered before it is handed on: it is still in the processor's cache then.
+const WRITE_BYTES: usize = 128 << 10;
 
 /// Rows that are added to a table or take the place of others; without a value, rows that are left out.
 pub(super) type Edits = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
@@ -25,6 +25,7 @@ pub(super) struct BboltCopy<'a> {
     source: &'a Source,
     writer: Writer,
     file: NewFile,
+    pages: DirectWriter,
     path: &'a Path,
     progress: Progress,
 }
@@ -33,7 +34,7 @@ pub(super) struct BboltCopy<'a> {
 pub(super) fn replace(source: &Source, meta: &Edits) -> Result<(), Fault> {
     let (path, mut copy) = (&source.path, BboltCopy::create(source, &source.path)?);
     fs::metadata(path)
-        .and_then(|old| inherit_owner(copy.file(), &old))
+        .and_then(|old| inherit_owner(copy.file.file(), &old))
         .map_err(Fault::disk("keep the owner of", path))?;
     for table in source.tables()? {
         copy.table(&table, if table == Bucket::Meta.name() { meta.clone() } else { Edits::new() })?;
@@ -44,11 +45,8 @@ pub(super) fn replace(source: &Source, meta: &Edits) -> Result<(), Fault> {
 impl<'a> BboltCopy<'a> {
     pub(super) fn create(source: &'a Source, path: &'a Path) -> Result<Self, Fault> {
         let file = NewFile::create(path).map_err(Fault::disk("create", path))?;
-        Ok(Self { source, writer: Writer::new(), file, path, progress: Progress::new("copying") })
-    }
-
-    fn file(&self) -> &File {
-        self.file.file()
+        let pages = DirectWriter::start(file.file(), METAS_BYTES).map_err(Fault::disk("write", path))?;
+        Ok(Self { source, writer: Writer::new(), file, pages, path, progress: Progress::new("copying") })
     }
 
     /// Begins the next table, without rows.
@@ -82,17 +80,15 @@ impl<'a> BboltCopy<'a> {
     fn flush(&mut self) -> Result<(), Fault> {
         let (offset, pages) = self.writer.take();
         self.progress.bytes(offset, self.source.size()?);
-        self.file().write_all_at(&pages, offset).map_err(Fault::disk("write", self.path))?;
-        // Linux then starts to write these pages, while the next ones are made. It is only advice: the sync at the end counts.
-        let _ = posix_fadvise(self.file(), offset.cast_signed(), 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
-        Ok(())
+        self.pages.append(&pages).map_err(Fault::disk("write", self.path))
     }
 
     /// Makes the file durable, and gives it its name.
     pub(super) fn finish(mut self) -> Result<(), Fault> {
         let finished = self.writer.finish();
         self.flush()?;
-        self.file().write_all_at(&finished.metas, 0).map_err(Fault::disk("write", self.path))?;
+        let written = self.pages.finish().and_then(|()| self.file.file().write_all_at(&finished.metas, 0));
+        written.map_err(Fault::disk("write", self.path))?;
         self.file.commit().map_err(Fault::disk("sync", self.path))
     }
 }

@@ -9,6 +9,7 @@ mod checksum;
 pub mod cli;
 pub mod database;
 mod defrag;
+mod direct_writer;
 pub mod export;
 mod hashkv;
 mod history;

@@ -15,6 +15,8 @@ const FILL_BYTES: usize = PAGE_BYTES / 10 * 9;
 const INLINE_BYTES_MAX: usize = PAGE_BYTES / 4;
 /// The first page behind the metas.
 const FIRST_PAGE: u64 = 2;
+/// Where it begins.
+pub const METAS_BYTES: u64 = FIRST_PAGE * PAGE_BYTES as u64;
 
 /// A file on its way.
 #[derive(Debug)]
@@ -137,8 +139,7 @@ impl Writer {
     /// An empty file.
     #[must_use]
     pub const fn new() -> Self {
-        let offset = FIRST_PAGE * PAGE_BYTES as u64;
-        Self { out: Vec::new(), offset, next_page: FIRST_PAGE, buckets: Vec::new(), tree: None }
+        Self { out: Vec::new(), offset: METAS_BYTES, next_page: FIRST_PAGE, buckets: Vec::new(), tree: None }
     }
 
     /// Begins a bucket. Names come in ascending order.
