@@ -23,7 +23,8 @@ const BYTES_MAX: usize = 72;
 /// Wrong passwords of a user, while more kept waiting, from which on they count as guesses.
 const WRONG_MAX: u32 = 2;
 
-/// While so many passwords of a user wait, nobody gets to the end of them in time. Then a wrong one is followed by a rest: even idle time slows a processor that shares its core.
+/// While so many passwords of a user wait, nobody gets to the end of them in time. Then further guesses are refused at once, and a wrong one is followed by a rest: even idle time
+/// slows a processor that shares its core.
 const HOPELESS: usize = 256;
 const REST: Duration = Duration::from_secs(1);
 
@@ -135,6 +136,9 @@ impl Jobs {
         if PASSWORDS_WAITING_MAX <= self.count {
             self.forget_those_who_left();
         }
+        if self.is_hopeless(user, &job) {
+            return Err(PasswordError::Busy);
+        }
         if PASSWORDS_WAITING_MAX <= self.count {
             // A storm for one user must not keep all others out: the longest queue gives up its last place.
             let own = self.by_user.get(user).map_or(0, VecDeque::len);
@@ -145,6 +149,16 @@ impl Jobs {
         self.count += 1;
         self.by_user.entry(user.to_owned()).or_default().push_back(job);
         Ok(())
+    }
+
+    /// Whether a guess would only hold its request's memory until its client gives up. A password that waits already is no guess: a fleet has one.
+    fn is_hopeless(&mut self, user: &str, job: &Job) -> bool {
+        let is_guessed = self.lane(user) == Lane::Guesses;
+        let Some(waiting) = self.by_user.get_mut(user).filter(|_| is_guessed) else { return false };
+        while HOPELESS <= waiting.len() && waiting.pop_front_if(|job| job.is_given_up()).is_some() {
+            self.count -= 1;
+        }
+        HOPELESS <= waiting.len() && !waiting.iter().take(HOPELESS).any(|other| other.digest() == job.digest())
     }
 
     fn pop(&mut self, lane: Lane) -> Option<(String, Job)> {
@@ -183,6 +197,13 @@ impl Jobs {
 }
 
 impl Job {
+    const fn digest(&self) -> Option<&Digest> {
+        match &self.work {
+            Work::Hash { .. } => None,
+            Work::Compare { digest, .. } => Some(digest),
+        }
+    }
+
     fn is_given_up(&self) -> bool {
         match &self.work {
             Work::Hash { answer, .. } => answer.is_closed(),
@@ -320,7 +341,7 @@ mod tests {
 
     fn job(password: &str) -> (Job, oneshot::Receiver<bool>) {
         let (answer, answered) = oneshot::channel();
-        let work = Work::Compare { hash: Bytes::new(), digest: [0; 32], answer };
+        let work = Work::Compare { hash: Bytes::new(), digest: Sha256::digest(password).into(), answer };
         (Job { password: password.to_owned(), work }, answered)
     }
 
@@ -403,6 +424,24 @@ mod tests {
         let taken = [Lane::Usual, Lane::Usual, Lane::Guesses].map(|lane| jobs.pop(lane).map(|(user, _)| user));
         assert_eq!(taken, [Some("b".into()), None, Some("a".into())]);
         assert_eq!(jobs.lane("a"), Lane::Usual);
+    }
+
+    #[test]
+    fn guesses_beyond_hope_are_refused_at_once_and_a_fleet_is_not() {
+        let (mut jobs, mut answers) = (Jobs::default(), VecDeque::new());
+        let mut push = |jobs: &mut Jobs, user, password: &str| {
+            let (job, answered) = job(password);
+            answers.push_back(answered);
+            jobs.push(user, job)
+        };
+        (0..HOPELESS - 1).for_each(|number| push(&mut jobs, "u", &number.to_string()).expect("there is room"));
+        (0..WRONG_MAX).for_each(|_| jobs.on_wrong("u".into()));
+        assert_eq!(push(&mut jobs, "u", "last"), Ok(()));
+        assert_eq!(push(&mut jobs, "u", "one more"), Err(PasswordError::Busy));
+        assert_eq!([push(&mut jobs, "u", "7"), push(&mut jobs, "v", "one more")], [Ok(()), Ok(())]);
+        answers.drain(..2);
+        assert_eq!(jobs.push("u", job("one more").0), Ok(()), "in the place of those who left");
+        assert_eq!(jobs.count, HOPELESS + 1);
     }
 
     #[tokio::test(start_paused = true)]
