@@ -30,6 +30,8 @@ pub enum Phase {
     Unanswered,
     /// Its turn among the requests of a tenant, or among their refusals.
     Quota,
+    /// Its password is compared with the hash, after those of others.
+    Password,
     /// Anything else.
     Other,
 }
@@ -46,6 +48,7 @@ impl Phase {
             Self::Store => "store",
             Self::Unanswered => "unanswered",
             Self::Quota => "quota",
+            Self::Password => "password",
             Self::Other => "other",
         }
     }
@@ -69,8 +72,9 @@ impl Phase {
             }
             Self::Unanswered => "no leader, no majority, or a disk that hangs: ask detcdctl endpoint status --cluster",
             Self::Quota => "see detcdctl quota list",
+            Self::Password => "many logins at once, or a high --bcrypt-cost: see etcd_server_auth_logins_total",
             Self::Other => {
-                "a slow client or busy processors, unless the method takes long by itself, as locks, logins and maintenance do"
+                "a slow client or busy processors, unless the method takes long by itself, as locks, new passwords and maintenance do"
             }
         }
     }
@@ -103,10 +107,10 @@ impl Timeline {
         self.0.client
     }
 
-    /// Whether it has ended late on purpose.
+    /// Whether it has ended late on purpose: beyond a quota, or as a login that did not get in.
     #[must_use]
     pub fn is_held_back(&self) -> bool {
-        matches!(self.lock().last(), Some((Phase::Quota, _)))
+        matches!(self.lock().last(), Some((Phase::Quota | Phase::Password, _)))
     }
 
     pub(crate) fn enter(&self, phase: Phase, at: Instant) {

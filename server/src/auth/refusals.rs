@@ -45,10 +45,12 @@ pub enum Login {
     NoTokensHere,
     /// Too many passwords wait to be looked at.
     TooMany,
+    /// The client left before its password was looked at.
+    GivenUp,
 }
 
 impl Login {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 9] = [
         Self::Done,
         Self::UnknownUser,
         Self::WrongPassword,
@@ -57,6 +59,7 @@ impl Login {
         Self::AuthDisabled,
         Self::NoTokensHere,
         Self::TooMany,
+        Self::GivenUp,
     ];
 
     /// As the metric and the log have it.
@@ -70,6 +73,7 @@ impl Login {
             Self::AuthDisabled => "authentication is off",
             Self::NoTokensHere => "no tokens here",
             Self::TooMany => "too many at once",
+            Self::GivenUp => "given up while waiting",
         }
     }
 }

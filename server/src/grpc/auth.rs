@@ -17,9 +17,10 @@ use tonic::{Request, Response, Status};
 
 use crate::auth::Caller;
 use crate::auth::passwords::PasswordError;
-use crate::auth::refusals::Login;
+use crate::auth::refusals::{Login, Refusals};
 use crate::context::{ServerContext, respond};
 use crate::status;
+use crate::timeline::Phase;
 
 /// The service over a member.
 pub struct AuthService<B> {
@@ -28,6 +29,21 @@ pub struct AuthService<B> {
 
 /// What a request that went through the log came to.
 type Answer = (Option<pb::ResponseHeader>, Reply);
+
+/// A password that waits for its comparison. If it does not get in, that is counted, also when its client leaves first.
+struct Attempt<'a> {
+    refusals: &'a Refusals,
+    user: &'a str,
+    refused: Option<Login>,
+}
+
+impl Drop for Attempt<'_> {
+    fn drop(&mut self) {
+        if let Some(login) = self.refused {
+            self.refusals.on_login(self.user, login);
+        }
+    }
+}
 
 impl<B: Backend> AuthService<B> {
     /// The service over `member`.
@@ -54,7 +70,7 @@ impl<B: Backend> AuthService<B> {
     }
 
     /// Whether a user may have a token. Answers the revision of users and roles for which that is so.
-    async fn check_password(&self, request: &pb::AuthenticateRequest) -> Result<u64, Status> {
+    async fn check_password(&self, caller: &Caller, request: &pb::AuthenticateRequest) -> Result<u64, Status> {
         let refuse = |login, why| self.refuse_login(&request.name, login, why);
         let auth = self.member.store().auth();
         if !auth.is_enabled() {
@@ -65,11 +81,21 @@ impl<B: Backend> AuthService<B> {
             return Err(refuse(Login::NoPasswordUser, Rejected::NoPasswordUser));
         }
         let passwords = self.member.auth().passwords();
+        let refusals = &self.member.counters().refusals;
+        let mut attempt = Attempt { refusals, user: &request.name, refused: Some(Login::GivenUp) };
+        caller.enter(Phase::Password);
         match passwords.is_right(&user.name, request.password.clone(), user.password.clone()).await {
-            Ok(true) => Ok(auth.revision()),
-            Ok(false) => Err(refuse(Login::WrongPassword, Rejected::AuthFailed)),
+            Ok(true) => {
+                attempt.refused = None;
+                caller.enter(Phase::Other);
+                Ok(auth.revision())
+            }
+            Ok(false) => {
+                attempt.refused = Some(Login::WrongPassword);
+                Err(self::refuse(Rejected::AuthFailed))
+            }
             Err(busy) => {
-                self.member.counters().refusals.on_login(&request.name, Login::TooMany);
+                attempt.refused = Some(Login::TooMany);
                 Err(unhashed(busy))
             }
         }
@@ -141,7 +167,7 @@ impl<B: Backend> Auth for AuthService<B> {
         let request = request.into_inner();
         self.member.read_barrier(&caller).await?;
         loop {
-            let revision = self.check_password(&request).await?;
+            let revision = self.check_password(&caller, &request).await?;
             let prefix = self.member.auth().token_prefix();
             let message = pb::InternalAuthenticateRequest {
                 name: request.name.clone(),

@@ -368,6 +368,32 @@ async fn a_storm_of_wrong_passwords_keeps_nobody_out() {
     }
 }
 
+/// Guesses wait on purpose, so a line for each slow one would be a thousand a second.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn guesses_that_are_given_up_are_counted_and_do_not_fill_the_log() {
+    let directory = tempfile::tempdir().unwrap();
+    let home = Home::new(directory.path()).with(&["--warning-unary-request-duration", "1ms"]);
+    let (_member, nobody) = (home.start().await.0, Session::new(&home));
+    guard(&nobody).await;
+    let slow_logins = || home.log().matches("Auth/Authenticate").count();
+    home.logs("Auth/Authenticate").await;
+    assert!(home.log().contains("password "), "one that gets in tells where its time went: {}", home.log());
+    let mut storm = tokio::task::JoinSet::new();
+    for number in 0..200 {
+        let nobody = nobody.clone();
+        storm.spawn(async move { nobody.log_in("u", &format!("guess {number}")).await.is_ok() });
+    }
+    for _ in 0..2 {
+        assert!(!storm.join_next().await.unwrap().unwrap());
+    }
+    storm.shutdown().await;
+    home.logs(r#""msg":"login refused","user":"u","cause":"given up while waiting""#).await;
+    // Lines are written in their order, so behind this one none is on its way.
+    nobody.log_in("last", "").await.err().unwrap();
+    home.logs(r#""user":"last""#).await;
+    assert!(slow_logins() < 10, "{}", home.log());
+}
+
 #[tokio::test]
 async fn no_password_is_written_anywhere() {
     let directory = tempfile::tempdir().unwrap();
