@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use detcd_core::ids::Revision;
 use detcd_core::mvcc::hash::RowKind;
-use detcd_core::mvcc::index::{BadRow, IndexLoader, MisplacedRow, RowMetadata};
+use detcd_core::mvcc::index::{BadRow, IndexLoader, IndexUnpacker, MisplacedRow, RowMetadata};
 use detcd_core::mvcc::{KeyAt, KeyIndex, KeyMetadata, KeyRange, Scan};
 use proptest::prelude::*;
 
@@ -378,4 +378,57 @@ fn rows_that_no_history_can_hold_are_told() {
     let mut gathering = IndexLoader::default();
     let at = Revision::new(5, -1);
     assert_eq!(gathering.add(at, put), Err(MisplacedRow { at, why: BadRow::BadRevision }));
+}
+
+/// The chunks of an index.
+fn pack(index: &KeyIndex, bytes_max: usize) -> Vec<Vec<u8>> {
+    let (mut chunks, mut from) = (Vec::new(), None::<Bytes>);
+    loop {
+        let mut chunk = Vec::new();
+        from = index.pack(from.as_deref(), bytes_max, &mut chunk);
+        chunks.push(chunk);
+        if from.is_none() {
+            return chunks;
+        }
+    }
+}
+
+fn unpack(chunks: &[Vec<u8>]) -> Option<KeyIndex> {
+    chunks.iter().try_fold(IndexUnpacker::default(), |keys, chunk| keys.with(chunk)).map(IndexUnpacker::finish)
+}
+
+proptest! {
+    #[test]
+    fn is_unpacked_as_it_was_packed(history in any_history(), upto in 0..16i64, rows in any_rows(), bytes_max in 0..80usize) {
+        let (mut index, _) = build(&history);
+        drop(index.compact(upto, None, usize::MAX));
+        for index in [index].into_iter().chain(gather(&rows, 20)) {
+            prop_assert_eq!(unpack(&pack(&index, bytes_max)), Some(index));
+        }
+    }
+
+    #[test]
+    fn changed_bytes_are_refused_or_make_an_index_in_order(history in any_history(), at: prop::sample::Index, byte: u8) {
+        let mut chunks = pack(&build(&history).0, usize::MAX);
+        prop_assume!(!chunks[0].is_empty());
+        *at.get_mut(&mut chunks[0]) = byte;
+        if let Some(index) = unpack(&chunks) {
+            let (keys, _) = walk(&index, &KeyRange::all(), Revision::end_of(i64::MAX), (100, 100));
+            prop_assert!(keys.is_sorted_by(|a, b| a.key < b.key), "{:?}", keys);
+        }
+    }
+}
+
+#[test]
+fn many_leaves_are_unpacked_and_found_again_but_no_chunks_out_of_order() {
+    let (mut index, key) = (KeyIndex::default(), |number: i64| format!("/k/{}", number * 7919 % 10_000));
+    (1..1_000).for_each(|main| index.put(key(main).as_bytes(), Revision::new(main << 33, 300)));
+    let mut chunks = pack(&index, 500);
+    let unpacked = unpack(&chunks).expect("they are whole");
+    for main in 1..1_000 {
+        let found = unpacked.get(key(main).as_bytes(), Revision::end_of(i64::MAX));
+        assert_eq!(found.map(|facts| facts.modified), Some(Revision::new(main << 33, 300)));
+    }
+    chunks.swap(1, 2);
+    assert_eq!(unpack(&chunks), None);
 }

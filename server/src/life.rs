@@ -1,7 +1,7 @@
 //! One life of a member that has booted: its parts begin, it publishes itself, serves, and ends in order. The binary and the simulator live it alike, so that the end is played, too.
 //!
 //! Clients are served only after the member has published itself. At the end it first hands over what others can go on with, while it still serves: the leadership, and what leases have left. Then go
-//! the clients, the driver, the other members, the parts that write, and last the lock on the data directory.
+//! the clients, the driver, the other members, the parts that write, and, once the key index is saved, the lock on the data directory.
 
 use std::io;
 use std::time::Duration;
@@ -98,6 +98,7 @@ pub async fn live<D: Disk, B: Backend, H: Host<B>>(
     }
     let Assembled { driver, writer, committer, snapshot_workers, compactor, fanout, lessor, .. } = parts;
     let SnapshotWorkers { copier, installer, snapshot_sender } = snapshot_workers;
+    let disk = writer.disk().clone();
     let writing = [
         run_to_end(host, "detcd-wal", writer.run())?,
         run_to_end(host, "detcd-store", committer.run())?,
@@ -117,6 +118,10 @@ pub async fn live<D: Disk, B: Backend, H: Host<B>>(
     // The driver is gone, and with it the other ends of their queues.
     for part in writing {
         let _ = part.await;
+    }
+    if let Ok(Ended::Signal(_)) = ended {
+        let (store, path) = (parts.member.store().clone(), config.data.places.key_index());
+        let _ = run_to_end(host, "detcd-index", async move { store.save_index(&disk, &path).await })?.await;
     }
     drop(parts.claim);
     ended

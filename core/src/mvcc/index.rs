@@ -1,6 +1,6 @@
 //! The key index: every key's history, in memory, without values.
 //!
-//! Written only by apply, in revision order; rebuilt at start by one scan of the rows. It answers what a key was at any
+//! Written only by apply, in revision order; rebuilt at start by one scan of the rows, or from its own bytes (`packed.rs`). It answers what a key was at any
 //! point from the last compaction on. It is lean, because it holds every live key: a key that was written once costs 20
 //! bytes and what of it its neighbours do not begin with (`key_map.rs`); only a second write gives it a history of its own.
 //! Keys are copied, since a slice of a request would keep the whole request alive.
@@ -22,10 +22,12 @@ use crate::ids::Revision;
 mod bulk_load;
 mod compact;
 mod key_map;
+mod packed;
 
 pub use bulk_load::{IndexLoader, MisplacedRow};
 pub use compact::CompactedStep;
 use key_map::{Key, KeyMap};
+pub use packed::IndexUnpacker;
 
 /// All keys and their histories.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]

@@ -30,6 +30,7 @@ use crate::snap;
 use crate::store::Store;
 use crate::store::backend::Backend;
 use crate::store::batch::Applied;
+use crate::store::index_file::SavedIndex;
 use crate::store::leases::LeaseSettings;
 use crate::wal::{self, AppliedFloor, Metadata, Opened, Options, Wal, WalError};
 
@@ -151,7 +152,8 @@ where
         // The store's engine makes its files and syncs their bytes, not their names; without them a mark in the log would lead nowhere.
         disk.sync_dir(&directory).await.map_err(Fault::disk("sync", &directory))?;
     }
-    let store = Store::load_in_steps_of(start.gathered_rows_max, backend, start.leases).await?;
+    let saved = SavedIndex::read(disk, &start.places.key_index()).await;
+    let store = Store::load_in_steps_of(start.gathered_rows_max, backend, start.leases, saved).await?;
     #[cfg(mutants)]
     store.spoil()?;
     let Opened { mut wal, mut recovered, mark: base } =
@@ -169,6 +171,8 @@ where
         Restored { hard_state: recovered.hard_state, base, configuration, entries: recovered.entries, applied };
     let raft =
         Raft::restore(Config { id: metadata.member, ..start.raft.clone() }, restored).map_err(BootError::Malformed)?;
+    // It is out of date with the first entry. If it stays, it does not count.
+    let _ = disk.remove_file(&start.places.key_index()).await;
     Ok(Booted { raft, store, wal, metadata, marked: base.index, notices, others, claim })
 }
 

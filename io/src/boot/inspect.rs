@@ -53,6 +53,12 @@ impl MemberPaths {
         self.member().join("lmdb.tmp")
     }
 
+    /// The key index, from a clean stop to the next start.
+    #[must_use]
+    pub fn key_index(&self) -> PathBuf {
+        self.member().join("key-index")
+    }
+
     /// etcd's store.
     #[must_use]
     pub fn etcd_store(&self) -> PathBuf {

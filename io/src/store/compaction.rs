@@ -87,6 +87,11 @@ impl Compactions {
         self.swept
     }
 
+    /// Whether no sweep is due or under way.
+    pub(super) fn are_done(&self) -> bool {
+        self.queue.is_empty()
+    }
+
     pub(super) fn pin(&self) -> Pin {
         self.now.clone()
     }

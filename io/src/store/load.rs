@@ -1,4 +1,4 @@
-//! Opening the store: one scan of the rows rebuilds the key index, the tables give membership and marks.
+//! Opening the store: one scan of the rows rebuilds the key index, unless that was saved; the tables give membership and marks.
 //!
 //! Every row is checked as it is read; a row that etcd's rules forbid is a typed error, and nothing is written while loading.
 
@@ -21,6 +21,7 @@ use super::backend::{Backend, Slice, Visit};
 use super::batch::Applied;
 use super::buckets::{self, Bucket, RevisionKey, RowHead, RowKind};
 use super::compaction::Compactions;
+use super::index_file::SavedIndex;
 use super::leases::{self, LeaseSettings, LessorState};
 use super::overlay::Overlay;
 use super::{Shared, State, Store, auth, layout_of};
@@ -35,18 +36,34 @@ impl<B: Backend> Store<B> {
     /// # Errors
     /// The backend failed, or a row is not what this version may find.
     pub async fn load(backend: B, rules: LeaseSettings) -> Result<Self, Fault> {
-        Self::load_in_steps_of(IndexLoader::ROWS_MAX, backend, rules).await
+        Self::load_in_steps_of(IndexLoader::ROWS_MAX, backend, rules, None).await
     }
 
-    /// The same, with so many rows worked into the index at a time.
+    /// The same, with so many rows worked into the index at a time, or none if `saved` is of this store.
     ///
     /// # Errors
     /// As above.
-    pub async fn load_in_steps_of(rows_max: usize, backend: B, rules: LeaseSettings) -> Result<Self, Fault> {
-        let began = Instant::now();
+    pub async fn load_in_steps_of(
+        rows_max: usize,
+        backend: B,
+        rules: LeaseSettings,
+        saved: Option<SavedIndex>,
+    ) -> Result<Self, Fault> {
+        let began = saved.as_ref().map_or_else(Instant::now, |saved| saved.began);
         check_layout(&backend)?;
         let mut leases = load_leases(&backend)?;
-        let (index, last) = load_index(rows_max, &backend, &mut leases)?;
+        let (index, last, index_from) = match saved {
+            Some(saved) if saved.is_of(&backend)? => {
+                saved.attached.into_iter().for_each(|(lease, key)| leases.attach(&key, lease));
+                (saved.index, saved.revision, "file")
+            }
+            outdated => {
+                // Before the other one takes as much memory.
+                drop(outdated);
+                let (index, last) = load_index(rows_max, &backend, &mut leases)?;
+                (index, last, "rows")
+            }
+        };
         let scheduled = revision_row(&backend, buckets::SCHEDULED_COMPACTION)?.unwrap_or(-1);
         let finished = revision_row(&backend, buckets::FINISHED_COMPACTION)?.unwrap_or(-1);
         let mut overlay = Overlay::default();
@@ -65,7 +82,7 @@ impl<B: Backend> Store<B> {
             storage_version: version_row(&backend, Bucket::Meta, buckets::STORAGE_VERSION)?,
         };
         let took = began.elapsed();
-        tracing::info!(keys = state.index.live(), revision = state.current, ?took, "loaded the store");
+        tracing::info!(keys = state.index.live(), revision = state.current, index_from, ?took, "loaded the store");
         let size = backend.size().await?;
         let store = Self {
             shared: Arc::new(Shared {
@@ -79,6 +96,7 @@ impl<B: Backend> Store<B> {
                 in_use: AtomicU64::new(0),
                 stats: StoreStats::default(),
                 news: Notify::new(),
+                rows_at_once: rows_max,
             }),
         };
         store.tell_size(size);

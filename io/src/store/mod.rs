@@ -4,7 +4,7 @@
 //! lock that is held for one command or one bounded chunk, never across an await and never while the backend is read.
 //!
 //! Reading order: [`buckets`] (etcd's tables), [`batch`], [`overlay`], [`backend`] (the trait), [`lmdb`], [`memory`], [`leases`],
-//! [`auth`], [`tokens`], [`tenants`], [`load`] (start-up), [`hash`], [`compaction`], [`online_copy`] (defragmentation), [`export`] (as etcd's file), [`recent_revisions`] and [`history`] (what watchers read).
+//! [`auth`], [`tokens`], [`tenants`], [`load`] and [`index_file`] (start-up), [`hash`], [`compaction`], [`online_copy`] (defragmentation), [`export`] (as etcd's file), [`recent_revisions`] and [`history`] (what watchers read).
 
 pub mod auth;
 pub mod backend;
@@ -15,6 +15,7 @@ mod crc;
 pub mod export;
 pub mod hash;
 pub mod history;
+pub mod index_file;
 pub mod leases;
 pub mod lmdb;
 pub mod load;
@@ -89,6 +90,8 @@ struct Shared<B> {
     stats: StoreStats,
     /// Rings when there is news for those who watch.
     news: Notify,
+    /// Rows that a start works into the index in one step.
+    rows_at_once: usize,
 }
 
 /// What the lock guards.

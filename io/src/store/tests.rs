@@ -1,6 +1,7 @@
 //! Random histories through the store, against a list of rows: what is read, hashed and loaded again is that list, wherever its rows are.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use detcd_core::apply::{ApplyRun, Step};
 use detcd_core::command::{
@@ -12,9 +13,11 @@ use detcd_core::membership::Member;
 use proptest::prelude::*;
 
 use super::hash::{HashAll, HashKeys, Hashed};
+use super::index_file::SavedIndex;
 use super::leases::LeaseSettings;
 use super::memory::{MemoryBackend, Tables};
 use super::*;
+use crate::disk::{Disk as _, MemoryDisk};
 use crate::wal::fuzz::ready;
 
 fn rules() -> LeaseSettings {
@@ -94,7 +97,7 @@ struct Twins {
 
 impl Twins {
     fn new() -> Self {
-        let store = ready(Store::load(MemoryBackend::default(), rules())).unwrap();
+        let store = ready(Store::load_in_steps_of(1, MemoryBackend::default(), rules(), None)).unwrap();
         Self { store, index: 0, rows: BTreeMap::new(), removed: Vec::new(), sealed: None, events: Vec::new() }
     }
 
@@ -626,4 +629,97 @@ fn an_overlay_shows_the_newest_of_both_batches() {
     overlay.retire();
     assert_eq!(overlay.row(Revision::new(2, 0)), None);
     assert_eq!(overlay.pending(), (2, 1 + "new".len()));
+}
+
+const INDEX_FILE: &str = "/m/key-index";
+
+impl Twins {
+    /// A disk with whatever a stop would leave of the index.
+    fn saved(&self) -> MemoryDisk {
+        let disk = MemoryDisk::new();
+        ready(disk.create_dir_all(Path::new("/m"))).unwrap();
+        ready(self.store.save_index(&disk, Path::new(INDEX_FILE)));
+        disk
+    }
+
+    fn commit_all(&mut self) {
+        self.commit();
+        self.seal();
+        self.commit();
+    }
+
+    /// A start with this disk must find what one without it does. Answers whether the file counted.
+    fn starts_alike(&self, disk: &MemoryDisk) -> bool {
+        let (backend, saved) = (self.store.backend(), ready(SavedIndex::read(disk, Path::new(INDEX_FILE))));
+        let counts = saved.as_ref().is_some_and(|saved| saved.is_of(backend).unwrap());
+        let [short, long] =
+            [saved, None].map(|saved| ready(Store::load_in_steps_of(9, backend.clone(), rules(), saved)).unwrap());
+        assert_eq!(facts(&short), facts(&long));
+        assert_eq!(short.read().index, long.read().index);
+        counts
+    }
+}
+
+proptest! {
+    #[test]
+    fn a_saved_index_is_that_of_the_rows_or_does_not_count(
+        acts in prop::collection::vec(act(), 0..60),
+        later in prop::collection::vec(act(), 0..4),
+    ) {
+        let mut twins = Twins::new();
+        acts.iter().for_each(|act| twins.play(act));
+        twins.starts_alike(&twins.saved());
+        twins.commit_all();
+        twins.starts_alike(&twins.saved());
+        [Act::Put(0, 0), Act::Put(1, 1), Act::Sweep(3)].iter().for_each(|act| twins.play(act));
+        twins.commit_all();
+        let disk = twins.saved();
+        prop_assert!(twins.starts_alike(&disk));
+        // As a release does that knows nothing of the file.
+        later.iter().for_each(|act| twins.play(act));
+        twins.commit_all();
+        twins.starts_alike(&disk);
+    }
+}
+
+fn after(acts: &[Act]) -> Twins {
+    let mut twins = Twins::new();
+    acts.iter().for_each(|act| twins.play(act));
+    twins.commit_all();
+    twins
+}
+
+#[test]
+fn a_saved_index_does_not_count_with_any_byte_changed_or_missing() {
+    let twins = after(&[Act::Grant(1), Act::Attach(0, 1), Act::Put(1, 1), Act::Put(1, 2)]);
+    let (disk, path) = (twins.saved(), Path::new(INDEX_FILE));
+    let whole = disk.bytes(path).unwrap();
+    assert!(twins.starts_alike(&disk));
+    for at in 0..whole.len() {
+        let mut changed = whole.clone();
+        changed[at] ^= 1;
+        for bytes in [changed, whole[..at].to_vec()] {
+            disk.put(path, bytes);
+            assert!(!twins.starts_alike(&disk), "byte {at}");
+        }
+    }
+}
+
+#[test]
+fn a_saved_index_does_not_count_for_another_store_at_the_same_place_in_its_log() {
+    let disk = after(&[Act::AddMember(1), Act::Put(0, 0), Act::Put(1, 1)]).saved();
+    assert!(!after(&[Act::AddMember(2), Act::Put(2, 0), Act::Put(1, 1)]).starts_alike(&disk));
+    assert!(!after(&[Act::AddMember(1), Act::Put(0, 0), Act::Put(2, 1)]).starts_alike(&disk));
+}
+
+#[test]
+fn no_index_is_saved_of_a_small_store_or_in_the_middle_of_a_sweep() {
+    let is_saved = |twins: &Twins| twins.saved().bytes(Path::new(INDEX_FILE)).is_some();
+    assert!(!is_saved(&after(&[Act::Put(0, 0)])));
+    let mut twins = after(&[Act::Put(0, 0), Act::Put(0, 1), Act::Put(1, 1), Act::Compact(0)]);
+    assert!(!is_saved(&twins));
+    twins.sweep(1);
+    assert!(!is_saved(&twins), "its rows are still there");
+    twins.commit_all();
+    assert!(is_saved(&twins));
 }

@@ -63,6 +63,11 @@ impl<D: Disk> Writer<D> {
         Self { wal, batches, reports, room: DiskSpace::Enough }
     }
 
+    /// The disk that it writes to.
+    pub fn disk(&self) -> &D {
+        self.wal.disk()
+    }
+
     /// Serves until the senders of batches are gone, then closes the log; or until the log fails, which is reported.
     pub async fn run(mut self) {
         // Ahead of the first batch: a member that starts on a full disk learns it before it proposes.

@@ -8,6 +8,10 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::{Duration, Instant};
 
+use detcd_core::mvcc::index::IndexLoader;
+use detcd_proto::etcdserverpb as pb;
+use nix::sys::signal::Signal;
+
 use crate::cluster::Cluster;
 use crate::member::{Home, Member, free_port};
 
@@ -80,6 +84,45 @@ async fn two_of_three_serve_without_the_third() {
     }
 }
 
+#[tokio::test]
+async fn many_keys_are_loaded_from_a_file_after_a_clean_stop_and_from_their_rows_otherwise() {
+    let directory = tempfile::tempdir().unwrap();
+    let home = Home::new(directory.path()).with(&["--max-txn-ops", "1024"]);
+    let (mut member, mut client) = home.start().await;
+    let (file, mut keys) = (home.data_dir().join("member/key-index"), 0);
+    let put = |number: usize| pb::PutRequest { key: format!("k{number}").into(), ..Default::default() };
+    while keys <= IndexLoader::ROWS_MAX {
+        let puts = (keys..keys + 1024).map(|number| pb::request_op::Request::RequestPut(put(number)));
+        let success = puts.map(|put| pb::RequestOp { request: Some(put) }).collect();
+        client.txn(pb::TxnRequest { success, ..Default::default() }).await.unwrap();
+        keys += 1024;
+    }
+    let mut earlier = None;
+    // The last one finds the file of the first stop.
+    for (life, (signal, from)) in
+        [(Signal::SIGTERM, "file"), (Signal::SIGKILL, "rows"), (Signal::SIGTERM, "rows")].into_iter().enumerate()
+    {
+        member.signal(signal);
+        member.wait();
+        assert_eq!(file.exists(), signal == Signal::SIGTERM, "{}", home.log());
+        if file.exists() {
+            std::fs::write(&file, earlier.get_or_insert_with(|| std::fs::read(&file).unwrap())).unwrap();
+        }
+        (member, client) = home.start().await;
+        let loads =
+            || Vec::from_iter(home.log().lines().filter(|line| line.contains("loaded the store")).map(str::to_owned));
+        let began = Instant::now();
+        while loads().len() < life + 2 && began.elapsed() < PATIENCE {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        assert!(loads()[life + 1].contains(&format!(r#""index_from":"{from}""#)), "{}", home.log());
+        let all = pb::RangeRequest { key: "k".into(), range_end: "l".into(), count_only: true, ..Default::default() };
+        assert_eq!(client.range(all).await.unwrap().into_inner().count, keys as i64);
+        client.put(put(keys)).await.unwrap();
+        keys += 1;
+    }
+}
+
 /// A member that is to tell this socket when it serves.
 fn notifying(home: &Home, socket: impl AsRef<OsStr>) -> Member {
     let mut command = home.command();
@@ -126,7 +169,7 @@ fn the_service_manager_follows_a_member_from_its_start_to_its_end() {
     for _ in 0..3 {
         assert!(!heard_until(&manager, "WATCHDOG=1").concat().contains("EXTEND"));
     }
-    member.signal(nix::sys::signal::Signal::SIGTERM);
+    member.signal(Signal::SIGTERM);
     heard_until(&manager, "STOPPING=1");
 }
 

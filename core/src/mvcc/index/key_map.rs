@@ -162,6 +162,34 @@ impl<V> KeyMap<V> {
     }
 }
 
+/// A map in the making, of keys that come in order.
+pub(super) struct Filling<V> {
+    made: Made<V>,
+    len: usize,
+}
+
+impl<V> Default for Filling<V> {
+    fn default() -> Self {
+        Self { made: Made { leaves: Vec::new(), open: Leaf::EMPTY, most: LEN_MAX }, len: 0 }
+    }
+}
+
+impl<V> Filling<V> {
+    pub(super) const fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Adds a key that is behind all others.
+    pub(super) fn push(&mut self, key: &[u8], value: V) {
+        self.made.push(key, value);
+        self.len += 1;
+    }
+
+    pub(super) fn finish(self) -> KeyMap<V> {
+        KeyMap { leaves: self.made.finish(), len: self.len }
+    }
+}
+
 /// Leaves in the making, in order.
 struct Made<V> {
     leaves: Vec<(Box<[u8]>, Leaf<V>)>,

@@ -29,9 +29,15 @@ impl<'a> From<&'a [u8]> for Key<'a> {
 impl Key<'_> {
     pub(in super::super) fn to_vec(self) -> Vec<u8> {
         let mut key = Vec::with_capacity(self.shared.len() + self.rest.len());
+        self.copy_to(&mut key);
+        key
+    }
+
+    /// Makes `key` this one.
+    pub(in super::super) fn copy_to(self, key: &mut Vec<u8>) {
+        key.clear();
         key.extend_from_slice(self.shared);
         key.extend_from_slice(self.rest);
-        key
     }
 
     pub(in super::super) fn to_bytes(self) -> Bytes {

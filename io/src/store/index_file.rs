@@ -1,0 +1,229 @@
+//! The key index in a file, from a clean stop to the next start, which then need not read every row.
+//!
+//! The file is only ever a shortcut: it is not synced, and whatever is wrong with it, the rows are read instead. It counts only for the store that it was made of, as that was then.
+//! Its bytes are in `docs/format/store.md`.
+
+use std::io::{self, ErrorKind};
+use std::ops::Bound;
+use std::path::Path;
+
+use bytes::{Buf as _, BufMut as _, Bytes};
+use detcd_core::ids::{LeaseId, Revision};
+use detcd_core::mvcc::KeyIndex;
+use detcd_core::mvcc::index::IndexUnpacker;
+
+use super::Store;
+use super::backend::{Backend, Slice, Visit};
+use super::buckets::{Bucket, RevisionKey};
+use super::crc::Crc32c;
+use crate::clock::Instant;
+use crate::disk::{Access, Disk, File};
+use crate::fault::Fault;
+
+/// What is written at once. The last key of a chunk, with all of its history, comes on top.
+const CHUNK_BYTES: usize = 256 << 10;
+/// Keys of a lease that are looked up at once.
+const LEASE_KEYS: usize = 64;
+/// Rows of a table that go into a fingerprint.
+const FINGERPRINT_ROWS: usize = 100;
+
+/// Kinds of chunks, in their order. Another format takes other numbers.
+const HEAD: u8 = 1;
+const KEYS: u8 = 2;
+const ATTACHED: u8 = 3;
+const END: u8 = 4;
+/// Before a chunk's bytes: its kind, their length, and the CRC-32C of all kinds and bytes so far.
+const FRAME_BYTES: usize = 1 + 8 + 4;
+
+/// What a scan of the rows would find.
+pub struct SavedIndex {
+    pub(super) index: KeyIndex,
+    pub(super) attached: Vec<(LeaseId, Bytes)>,
+    pub(super) revision: i64,
+    /// When its reading began.
+    pub(super) began: Instant,
+    fingerprint: Bytes,
+}
+
+impl SavedIndex {
+    /// Reads the file, if there is one that is whole.
+    pub async fn read<D: Disk>(disk: &D, path: &Path) -> Option<Self> {
+        let read = async { Self::of(Chunks::new(disk.open(path, Access::Read).await?)).await };
+        match read.await {
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                tracing::warn!(%error, path = %path.display(), "cannot use the saved key index; reading all rows instead");
+                None
+            }
+            read => read.ok(),
+        }
+    }
+
+    async fn of<F: File>(mut chunks: Chunks<F>) -> io::Result<Self> {
+        let (began, size) = (Instant::now(), chunks.file.size().await?);
+        let (HEAD, mut head) = chunks.read(size).await? else { return Err(damaged()) };
+        let (revision, fingerprint) = (head.try_get_i64()?, head);
+        let (mut keys, mut attached) = (IndexUnpacker::default(), Vec::new());
+        loop {
+            match chunks.read(size).await? {
+                (KEYS, chunk) => keys = keys.with(&chunk).ok_or_else(damaged)?,
+                (ATTACHED, mut chunk) => {
+                    while !chunk.is_empty() {
+                        let (lease, len) = (LeaseId(chunk.try_get_i64()?), chunk.try_get_u32()? as usize);
+                        attached.push((lease, (len <= chunk.len()).then(|| chunk.split_to(len)).ok_or_else(damaged)?));
+                    }
+                }
+                (END, _) => return Ok(Self { index: keys.finish(), attached, revision, began, fingerprint }),
+                _ => return Err(damaged()),
+            }
+        }
+    }
+
+    /// Whether it was made of this store as it is now.
+    pub(super) fn is_of<B: Backend>(&self, backend: &B) -> Result<bool, Fault> {
+        Ok(fingerprint(backend, self.revision)? == self.fingerprint)
+    }
+}
+
+impl<B: Backend> Store<B> {
+    /// Writes the file, once nothing is applied any more. Not for a store that is read in a moment, nor for one whose index is ahead of its rows.
+    pub async fn save_index<D: Disk>(&self, disk: &D, path: &Path) {
+        if !self.is_worth_saving() {
+            return;
+        }
+        let began = Instant::now();
+        let written = async {
+            let file = disk.open(path, Access::WriteOrCreate).await?;
+            file.set_size(0).await?;
+            self.write_index(Chunks::new(file)).await
+        };
+        match written.await {
+            Ok(bytes) => tracing::info!(bytes, took = ?began.elapsed(), "saved the key index"),
+            Err(error) => {
+                tracing::warn!(%error, path = %path.display(), "cannot save the key index; the next start reads all rows");
+                // The disk may be full. What stays has no end, and so does not count.
+                let _ = disk.remove_file(path).await;
+            }
+        }
+    }
+
+    fn is_worth_saving(&self) -> bool {
+        let state = self.read();
+        let revisions = state.current.abs_diff(state.compactions.compacted().max(1));
+        let is_large = (self.shared.rows_at_once as u64) < revisions.max(state.index.known() as u64);
+        is_large && state.overlay.pending().0 == 0 && state.compactions.are_done()
+    }
+
+    async fn write_index<F: File>(&self, mut chunks: Chunks<F>) -> io::Result<u64> {
+        let revision = self.current();
+        let fingerprint = fingerprint(self.backend(), revision).map_err(io::Error::other)?;
+        chunks.write(HEAD, &mut [&revision.to_be_bytes()[..], &fingerprint].concat()).await?;
+        let (mut chunk, mut from) = (Vec::new(), None);
+        loop {
+            from = self.read().index.pack(from.as_deref(), CHUNK_BYTES, &mut chunk);
+            chunks.write(KEYS, &mut chunk).await?;
+            if from.is_none() {
+                break;
+            }
+        }
+        let leases: Vec<LeaseId> = self.read().leases.rows().map(|row| row.id).collect();
+        for lease in leases {
+            let mut after = None;
+            while let Some(last) = self.pack_attached(lease, after.as_deref(), &mut chunk) {
+                after = Some(last);
+                if CHUNK_BYTES <= chunk.len() {
+                    chunks.write(ATTACHED, &mut chunk).await?;
+                }
+            }
+        }
+        chunks.write(ATTACHED, &mut chunk).await?;
+        chunks.write(END, &mut chunk).await?;
+        Ok(chunks.offset)
+    }
+
+    /// Appends the next keys of a lease, and answers the last of them.
+    fn pack_attached(&self, lease: LeaseId, after: Option<&[u8]>, chunk: &mut Vec<u8>) -> Option<Bytes> {
+        let mut keys = self.lease_keys(lease, after, LEASE_KEYS);
+        for key in &keys {
+            chunk.put_i64(lease.0);
+            chunk.put_u32(u32::try_from(key.len()).expect("a key is shorter than a request"));
+            chunk.put_slice(key);
+        }
+        keys.pop()
+    }
+}
+
+/// Tells stores apart without reading them: the table `meta`, which has the place in the log and the compactions, and a checksum of the members and of the newest rows.
+fn fingerprint<B: Backend>(backend: &B, revision: i64) -> Result<Vec<u8>, Fault> {
+    let newest = RevisionKey::put(Revision::new(revision.max(0), 0));
+    let from = |bucket, start| Slice { bucket, start, end: Bound::Unbounded };
+    let (mut print, mut crc) = (Vec::new(), Crc32c::of(&[]));
+    backend.scan(from(Bucket::Meta, Bound::Unbounded), &mut |key, value| {
+        print.extend([key, value].concat());
+        Visit::More
+    })?;
+    for slice in [from(Bucket::Members, Bound::Unbounded), from(Bucket::Key, Bound::Included(newest.as_slice()))] {
+        let mut rows = 0;
+        backend.scan(slice, &mut |key, value| {
+            crc.add(key);
+            crc.add(value);
+            rows += 1;
+            if rows < FINGERPRINT_ROWS { Visit::More } else { Visit::Enough }
+        })?;
+    }
+    print.put_u32(crc.crc());
+    Ok(print)
+}
+
+fn damaged() -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, "the file is cut off, damaged, or of another version")
+}
+
+/// A file of chunks, read or written from its beginning.
+struct Chunks<F> {
+    file: F,
+    offset: u64,
+    crc: u32,
+}
+
+impl<F: File> Chunks<F> {
+    const fn new(file: F) -> Self {
+        Self { file, offset: 0, crc: 0 }
+    }
+
+    fn add_to_crc(&mut self, kind: u8, chunk: &[u8]) -> u32 {
+        self.crc = crc32c::crc32c_append(crc32c::crc32c_append(self.crc, &[kind]), chunk);
+        self.crc
+    }
+
+    /// Leaves `chunk` empty.
+    async fn write(&mut self, kind: u8, chunk: &mut Vec<u8>) -> io::Result<()> {
+        let mut framed = Vec::with_capacity(FRAME_BYTES + chunk.len());
+        framed.put_u8(kind);
+        framed.put_u64(chunk.len() as u64);
+        framed.put_u32(self.add_to_crc(kind, chunk));
+        framed.append(chunk);
+        self.file.write_all_at(&framed, self.offset).await?;
+        self.offset += framed.len() as u64;
+        Ok(())
+    }
+
+    async fn read(&mut self, file_bytes: u64) -> io::Result<(u8, Bytes)> {
+        let mut frame = self.read_exactly(FRAME_BYTES as u64, file_bytes).await?;
+        let (kind, len, crc) = (frame.get_u8(), frame.get_u64(), frame.get_u32());
+        let chunk = self.read_exactly(len, file_bytes).await?;
+        if self.add_to_crc(kind, &chunk) == crc { Ok((kind, chunk)) } else { Err(damaged()) }
+    }
+
+    async fn read_exactly(&mut self, len: u64, file_bytes: u64) -> io::Result<Bytes> {
+        let len = usize::try_from(len).ok().filter(|_| len <= file_bytes - self.offset).ok_or_else(damaged)?;
+        let (mut bytes, mut read) = (vec![0; len], 0);
+        while read < len {
+            match self.file.read_at(&mut bytes[read..], self.offset + read as u64).await? {
+                0 => return Err(damaged()),
+                count => read += count,
+            }
+        }
+        self.offset += len as u64;
+        Ok(bytes.into())
+    }
+}
