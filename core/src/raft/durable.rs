@@ -115,9 +115,16 @@ impl DurableState {
     }
 
     /// The log gave way to a snapshot: of what was written before, only what is committed belongs to the present log.
+    ///
+    /// Nothing else is acknowledged any more, so that no acknowledgement of this term is beyond [`Self::last`]. That of the snapshot says more.
     pub fn on_replaced(&mut self, snapshot: Snapshot, committed: Index) {
         assert!(committed < snapshot.mark.index);
         self.on_truncated(committed);
+        for writing in &mut self.writing {
+            writing
+                .held
+                .retain(|held| !matches!(held.message, Message::AppendAccepted { index, .. } if committed < index));
+        }
         self.handed = snapshot.mark.index;
         self.snapshot = Some(snapshot);
     }
