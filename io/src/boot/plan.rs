@@ -18,6 +18,9 @@ use super::options::{ClusterState, Members, StartOptions, cluster_of_one, parse_
 use super::refusal::StartRefusal;
 use super::url::{self, Url};
 
+/// What `member` is called until a restore is whole. A member that was founded beside it would serve an empty store.
+pub const RESTORING: &str = "member.restoring";
+
 /// A start that may happen, and what to tell the operator about it.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Planned {
@@ -140,6 +143,9 @@ pub fn plan(found: &DataDir, asked: &StartOptions, machine: &Machine) -> Result<
     }
     let plan = match found {
         DataDir::Absent | DataDir::Empty => create(asked)?,
+        DataDir::Foreign { names } if names.iter().any(|name| name == RESTORING) => {
+            return Err(StartRefusal::RestoreUnfinished);
+        }
         DataDir::Foreign { names } => {
             notices.extend(foreign(names));
             create(asked)?

@@ -161,6 +161,10 @@ fn directories_decide() {
         (with_inner_log(false, false, false), text(log_inside)),
         (with_inner_log(true, true, true), text(two_stores)),
         (with_foreign, text("restart, store Present; found invalid file under data directory [lost+found]")),
+        (
+            DataDir::Foreign { names: names(&["lost+found", "member.restoring"]) },
+            text("refuse damaged_dir: data directory holds a restore that is not finished (member.restoring)"),
+        ),
         (DataDir::Proxy, text("refuse proxy_dir: v2 http proxy has already been deprecated in 3.6")),
         (DataDir::Both, text("refuse proxy_dir: invalid datadir; both member and proxy directories exist")),
         (

@@ -50,6 +50,9 @@ pub enum StartRefusal {
     /// A store without a log.
     #[error("data directory holds a store (member/lmdb) but no log")]
     StoreWithoutLog,
+    /// A restore was killed, or is still at work.
+    #[error("data directory holds a restore that is not finished (member.restoring)")]
+    RestoreUnfinished,
     /// Something is not what it has to be.
     #[error("data directory is damaged: {path}: {cause}")]
     Damaged {
@@ -139,7 +142,7 @@ impl StartRefusal {
             Self::InsideMember { .. } => "wrong_dir",
             Self::EtcdStoreWithoutLog => "etcd_dir",
             Self::TwoLogs | Self::LogInside => "wal_dir",
-            Self::TwoStores | Self::StoreWithoutLog | Self::Damaged { .. } => "damaged_dir",
+            Self::TwoStores | Self::StoreWithoutLog | Self::RestoreUnfinished | Self::Damaged { .. } => "damaged_dir",
             Self::Barred { .. } => "not_writable",
             Self::Locked { .. } => "locked",
             Self::InitialCluster(_) | Self::NoLocalName { .. } | Self::DuplicateUrl { .. } => "initial_cluster",
@@ -175,6 +178,9 @@ impl StartRefusal {
             Self::LogInside => "start without --wal-dir, or move the files of member/wal there first".to_owned(),
             Self::StoreWithoutLog => {
                 "was this member started with --wal-dir before? Give the same one; a store without its log is not started".to_owned()
+            }
+            Self::RestoreUnfinished => {
+                "wait for detcdutl snapshot restore, or run it again; to start without the backup, delete member.restoring".to_owned()
             }
             Self::Damaged { cause, .. } if cause == NO_DIRECTORY => {
                 "something else lies where a directory belongs: move it away, or name another path".to_owned()

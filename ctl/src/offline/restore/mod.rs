@@ -17,7 +17,7 @@ use detcd_core::membership::Membership;
 use detcd_core::raft::LogPosition;
 use detcd_io::boot::execute::found_log;
 use detcd_io::boot::inspect::MemberPaths;
-use detcd_io::boot::plan::Create;
+use detcd_io::boot::plan::{Create, RESTORING};
 use detcd_io::codec::member;
 use detcd_io::disk::{Disk as _, RealDisk};
 use detcd_io::fault::Fault;
@@ -66,7 +66,7 @@ impl Restore {
                 "the log needs a directory of its own: name another one, or leave --wal-dir out".to_owned(),
             ));
         }
-        let staged = member.with_added_extension(STAGED);
+        let staged = member.with_file_name(RESTORING);
         let log = if is_apart { wal_dir.with_added_extension(STAGED) } else { staged.join("wal") };
         let _claim = now(self.claim(&disk))?;
         let clear = || [&log, &staged].into_iter().try_for_each(|path| remove(path));
