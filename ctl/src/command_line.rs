@@ -6,14 +6,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
-use clap::builder::BoolishValueParser;
+use clap::builder::{BoolishValueParser, PossibleValuesParser};
 use clap::error::{ContextKind, ErrorKind};
-use clap::{ArgAction, Command, Subcommand};
+use clap::{ArgAction, Command, Subcommand, ValueEnum as _};
 use clap_complete::Shell;
 use detcd_server::flags::value::{parse_duration, parse_whole};
 
 use crate::failure::{Exit, Failure, Outcome};
-use crate::output::{print, print_line};
+use crate::output::{Format, print, print_line};
 
 /// An argument that need not be text: a key or a value.
 #[derive(Clone, Debug, Default)]
@@ -30,6 +30,8 @@ pub(crate) enum About {
     /// Prints the version.
     Version,
     /// Prints a script with which a shell completes commands and flags.
+    ///
+    /// bash, and zsh after compinit, load it by `source <(TOOL completion SHELL)`; fish by `TOOL completion fish | source`.
     Completion { shell: Shell },
     /// Writes the manual pages into a directory.
     #[command(hide = true)]
@@ -42,6 +44,9 @@ impl About {
         match self {
             Self::Version => print_line(format!("{name} version: {}\nAPI version: 3.7", env!("CARGO_PKG_VERSION"))),
             Self::Completion { shell } => {
+                // Only here: a format that is none is refused with an exit code of its own.
+                let formats = Format::value_variants().iter().filter_map(Format::to_possible_value);
+                tool = tool.mut_arg("write_out", |flag| flag.value_parser(PossibleValuesParser::new(formats)));
                 let mut script = Vec::new();
                 clap_complete::generate(shell, &mut tool, name, &mut script);
                 print(&script)

@@ -73,3 +73,11 @@ fn a_transaction_may_come_from_an_editor_on_windows_but_not_cut_off() {
     member.refuses(r"printf '\nput a 2\n' | detcdctl txn", 3, "nothing was done");
     assert_eq!(member.run("detcdctl get a"), "a\n1\n");
 }
+
+#[test]
+fn shells_complete_the_formats() {
+    for tool in ["detcdctl", "detcdutl"] {
+        let script = Member::stopped().run(&format!("{tool} completion zsh"));
+        assert!(script.contains("(simple fields json protobuf table)"), "{tool}");
+    }
+}
