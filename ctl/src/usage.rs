@@ -11,6 +11,7 @@ use detcd_core::mvcc::key_range::KeyRange;
 use crate::command_line::Word;
 use crate::failure::Outcome;
 use crate::output::json::{self, Object};
+use crate::output::screen::Screen;
 use crate::output::{Printer, table, text};
 
 #[derive(Args, Debug)]
@@ -165,11 +166,25 @@ impl Section {
     }
 }
 
-/// Prints a report. `summary` is its first lines, `facts` the same in JSON.
-pub(crate) fn print(printer: Printer, summary: &str, facts: Object, sections: &[Section]) -> Outcome {
+/// Prints a report, or as much as fits on a `screen`. `summary` is its first lines, `facts` the same in JSON.
+pub(crate) fn print(
+    printer: Printer,
+    summary: &str,
+    facts: Object,
+    sections: &[Section],
+    screen: Option<Screen>,
+) -> Outcome {
     let drawn = |draw: fn(&[&str], &[Vec<String>]) -> String| {
         let filled = sections.iter().filter(|section| !section.rows.is_empty());
-        filled.fold(format!("{summary}\n"), |text, section| text + "\n" + &draw(section.head, &section.cells()))
+        let tables: Vec<_> = filled.map(|section| (section.head, section.cells())).collect();
+        let with_rows = |most: usize| {
+            let drawn = tables.iter().map(|(head, cells)| draw(head, &cells[..most.min(cells.len())]));
+            drawn.fold(format!("{summary}\n"), |text, table| text + "\n" + &table)
+        };
+        let Some(screen) = screen else { return with_rows(usize::MAX) };
+        // The longest tables are shortened first, and only then do the last ones go.
+        let whole = (2..screen.rows).rev().map(with_rows).find(|text| screen.cut(text) == *text);
+        whole.unwrap_or_else(|| screen.cut(&with_rows(1)))
     };
     printer
         .answer()

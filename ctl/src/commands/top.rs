@@ -20,6 +20,7 @@ use crate::command_line::duration;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::json::Object;
 use crate::output::progress::Progress;
+use crate::output::screen::Screen;
 use crate::output::{Format, note, print, text};
 use crate::usage::{self, Section, Usage, UsageOptions};
 
@@ -109,13 +110,17 @@ impl Top {
             let mut usage = usage.borrow_mut();
             let mut sections = usage.sections(&self.options);
             sections.extend([self.clients(writes), self.watchers(&usage, watched), self.requests(requests)]);
+            let (mut notes, mut screen) = (Vec::from_iter(gaps.iter().map(|gap| format!("Note: {gap}"))), None);
             if count == 0 && printer.is_terminal && printer.format != Format::Json {
-                fit(&mut sections, gaps.len());
+                if let Some((above, fitting)) = Screen::of_output().map(|whole| whole.above(&notes)) {
+                    screen = Some(above);
+                    notes.truncate(fitting);
+                }
                 print(b"\x1b[H\x1b[2J")?;
             }
             let (summary, facts) = summary(&usage, &status, std::mem::replace(&mut began, Instant::now()).elapsed());
-            usage::print(printer, &summary, facts, &sections)?;
-            gaps.iter().for_each(|gap| note(format!("Note: {gap}")));
+            usage::print(printer, &summary, facts, &sections, screen)?;
+            notes.iter().for_each(note);
             usage.forget_writes();
         }
         Ok(())
@@ -158,20 +163,6 @@ impl Top {
             head: &["requests", "method"],
             rows: rows.map(|(name, count)| (vec![count], name)).collect(),
         }
-    }
-}
-
-/// Shortens the longest tables until the report fits on the terminal, with so many notes below it.
-fn fit(sections: &mut [Section], notes: usize) {
-    let Some(size) = rustix::termios::tcgetwinsize(std::io::stdout()).ok().filter(|size| size.ws_row > 0) else {
-        return;
-    };
-    let tables: usize =
-        sections.iter().filter(|section| !section.rows.is_empty()).map(|section| section.rows.len() + 2).sum();
-    // The summary has two lines, the cursor one, and a note may take two.
-    for _ in usize::from(size.ws_row)..3 + tables + 2 * notes {
-        let longest = sections.iter_mut().map(|section| &mut section.rows).max_by_key(|rows| rows.len());
-        longest.filter(|rows| rows.len() > 1).and_then(Vec::pop);
     }
 }
 

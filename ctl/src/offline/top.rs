@@ -43,6 +43,6 @@ impl Top {
             size(all.written),
             size(file)
         );
-        usage::print(printer, &summary, all.json().with("db_size", file), &usage.sections(&self.options))
+        usage::print(printer, &summary, all.json().with("db_size", file), &usage.sections(&self.options), None)
     }
 }

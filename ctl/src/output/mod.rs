@@ -6,6 +6,7 @@ pub(crate) mod fields;
 pub(crate) mod json;
 pub(crate) mod progress;
 mod readable;
+pub(crate) mod screen;
 pub(crate) mod table;
 pub(crate) mod text;
 

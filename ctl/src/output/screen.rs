@@ -1,0 +1,55 @@
+//! A terminal's window, for reports that are drawn again and again: what does not fit must not push the beginning out.
+
+use unicode_width::UnicodeWidthStr as _;
+
+/// The room for a report.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Screen {
+    pub(crate) rows: usize,
+    columns: usize,
+}
+
+impl Screen {
+    /// That of standard output, if it tells its size.
+    pub(crate) fn of_output() -> Option<Self> {
+        let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok()?;
+        // The last row is the cursor's.
+        let screen = Self { rows: usize::from(size.ws_row).checked_sub(1)?, columns: size.ws_col.into() };
+        (screen.columns > 0).then_some(screen)
+    }
+
+    /// What is left above these lines. They may have no more than half of it; answers how many of them fit there.
+    pub(crate) fn above(self, lines: &[String]) -> (Self, usize) {
+        let half = Self { rows: self.rows / 2, ..self };
+        let (fitting, rows) = half.fitting(lines.iter().map(String::as_str));
+        (Self { rows: self.rows - rows, ..self }, fitting)
+    }
+
+    /// The first lines of a text, as many as fit.
+    pub(crate) fn cut(self, text: &str) -> String {
+        text.split_inclusive('\n').take(self.fitting(text.lines()).0).collect()
+    }
+
+    /// How many of the lines fit, and the rows that those take. A long one takes several.
+    fn fitting<'a>(self, lines: impl Iterator<Item = &'a str>) -> (usize, usize) {
+        let ends = lines.scan(0, |end, line| {
+            *end += line.width().div_ceil(self.columns).max(1);
+            Some(*end)
+        });
+        (1..).zip(ends).take_while(|(_, end)| *end <= self.rows).last().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_end_is_cut_off_and_long_lines_count_for_all_their_rows() {
+        let text = "12345\n\n\u{65e5}\u{672c}\u{8a9e}\nlast\n";
+        let kept = [1, 2, 3, 4, 5, 6].map(|rows| Screen { rows, columns: 4 }.cut(text).lines().count());
+        assert_eq!(kept, [0, 1, 2, 2, 3, 4]);
+        let (left, notes) = Screen { rows: 9, columns: 4 }.above(&["12345", "1", "12345"].map(str::to_owned));
+        assert_eq!((left.rows, notes), (6, 2));
+    }
+}
