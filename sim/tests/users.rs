@@ -15,9 +15,10 @@ fn users_are_served_by_right_alone() {
 }
 
 /// In 6 and 17, who looked at a lease was told of a key that had been hung on it a moment before, and that its user might not read. In 3662 a follower acknowledged entries that a snapshot had replaced meanwhile.
+/// In 7361 a client had so many passwords to try that its request was late.
 #[test]
 fn runs_that_once_failed_keep_every_promise() {
-    for seed in [6, 17, 3662] {
+    for seed in [6, 17, 3662, 7361] {
         let verdict = run(&Options::draw(Kind::Users, seed), None, Lines::Forget);
         assert_eq!(verdict.violation, None, "users run {seed}");
     }

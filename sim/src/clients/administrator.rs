@@ -2,6 +2,7 @@
 //!
 //! It insists on the first of these, and lets everything else come out as it may: what became of a change is in the log, and the oracle reads it there.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,6 +34,8 @@ pub struct Administrator {
     passwords: Passwords,
     /// How many there were.
     passwords_made: u64,
+    /// By user, the one that is not known to be set yet.
+    unconfirmed: BTreeMap<String, String>,
     dice: Entropy,
     context: Arc<ClientContext>,
 }
@@ -63,6 +66,7 @@ impl Administrator {
             keys: Keys::of(&context.options.load),
             passwords,
             passwords_made: 0,
+            unconfirmed: BTreeMap::new(),
             dice: Entropy::seeded(context.options.seed ^ 0x726f_6f74_7300),
             context: Arc::clone(context),
         }
@@ -175,11 +179,15 @@ impl Administrator {
         Change::AddUser(user, password)
     }
 
-    /// A new password, which clients may try from now on.
+    /// A new password, which clients may try from now on. Not before the last one is set: else an outage would leave clients a dozen to try, one login after the other.
     fn password(&mut self, user: &str) -> String {
+        if let Some(password) = self.unconfirmed.get(user) {
+            return password.clone();
+        }
         self.passwords_made += 1;
         let password = format!("{user}:{}", self.passwords_made);
         self.passwords.add(user, password.clone());
+        self.unconfirmed.insert(user.to_owned(), password.clone());
         password
     }
 
@@ -198,8 +206,11 @@ impl Administrator {
     }
 
     /// Asks for a change. Whether it is answered, by a refusal maybe.
-    async fn ask(&self, change: &Change) -> bool {
+    async fn ask(&mut self, change: &Change) -> bool {
         let answered = tokio::time::timeout(PATIENCE, self.send(change)).await;
+        if let (Ok(Ok(())), Change::AddUser(user, _) | Change::NewPassword(user, _)) = (&answered, change) {
+            self.unconfirmed.remove(user);
+        }
         let is_answered = match &answered {
             Ok(Ok(())) => true,
             Ok(Err(status)) => matches!(status.code(), Code::FailedPrecondition | Code::InvalidArgument),
