@@ -288,6 +288,8 @@ impl<B: Backend> Fanout<B> {
                 let created = create.into_inner().map_err(WatchRefusal::Denied).and_then(|create| {
                     self.watchers.create(stream, create, current, compacted).map_err(WatchRefusal::Invalid)
                 });
+                // Before the answer: whoever has it may look at the metrics.
+                self.tell();
                 match created {
                     Ok(created) => {
                         outbox.answer(Message::Created { id: created.id, revision: current }, credit);
@@ -302,6 +304,7 @@ impl<B: Backend> Fanout<B> {
             }
             StreamCommand::Cancel(id, credit) => {
                 if self.watchers.cancel(WatcherId { stream, id }) {
+                    self.tell();
                     outbox.answer(Message::Cancelled { id, revision: self.store.current() }, credit);
                 }
             }
