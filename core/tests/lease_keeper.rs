@@ -61,6 +61,21 @@ fn a_new_leader_gives_an_extension_where_nothing_is_stored() {
     assert_eq!(first_revocation(&mut lessor, 3_100, 9_000), Some((6_000, vec![LeaseId(1)])));
 }
 
+#[test]
+fn a_lease_of_the_leaders_own_term_counts_from_its_grant() {
+    let left_after_grants = |terms: [u64; 2]| {
+        let mut lessor = Lessor::new(pace(300_000));
+        lessor.on_granted(LeaseId(1), Term(terms[0]), 0);
+        lessor.on_granted(LeaseId(2), Term(terms[1]), 100);
+        lessor.tick(200, Some(Term(2)));
+        assert!(lessor.on_proof(Term(2), 200));
+        lessor.promote(Term(2), 200, 300, [row(1, 5, 0), row(2, 5, 0)].into_iter());
+        [1, 2].map(|id| lessor.remaining(LeaseId(id), 300))
+    };
+    assert_eq!(left_after_grants([1, 2]), [Some(6_000), Some(4_800)]);
+    assert_eq!(left_after_grants([1, 1]), [Some(6_000); 2], "the last leader may have renewed them");
+}
+
 /// What is remembered by a leader that ends, as rows for the next one.
 fn handed_over(lessor: &mut Lessor, now: u64, rows: &[LeaseRow]) -> Vec<LeaseRow> {
     let (mut after, mut rows) = (None, rows.to_vec());

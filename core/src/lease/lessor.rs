@@ -4,7 +4,7 @@
 //!
 //! - **Never early.** A lease is not revoked before its time to live has passed since the last renewal that was answered. A leader that was
 //!   voted out may still answer for at most [`LessorConfig::extension`] after the last proof that it leads, and a new leader adds as much to
-//!   every lease; so no answer promises more than the new leader gives. Only where a checkpoint is stored it adds nothing: since then
+//!   every lease of an earlier term; so no answer promises more than the new leader gives. Only where a checkpoint is stored it adds nothing: since then
 //!   nobody was promised more.
 //! - **Late within bounds.** By at most one tick per [`LessorConfig::revokes_max`] leases that end together; a change of leader adds at most the
 //!   extension and the time since the last checkpoint, which is at most the smaller of time to live and checkpoint interval. A leader that
@@ -91,7 +91,19 @@ pub enum Renewal {
 pub struct Lessor {
     pace: LessorConfig,
     role: Role,
+    early: EarlyGrants,
 }
+
+/// The first leases of the newest term, and when they were granted. A leader applies grants before it has taken up the leases, and no
+/// earlier leader has promised these anything.
+#[derive(Clone, Debug, Eq, Hash, PartialEq)]
+struct EarlyGrants {
+    term: Term,
+    granted: BTreeMap<LeaseId, u64>,
+}
+
+/// Early grants that are known. Later ones are taken for leases of an earlier leader.
+const EARLY_GRANTS_MAX: usize = 4_096;
 
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 enum Role {
@@ -139,7 +151,7 @@ impl Lessor {
     /// A lessor that has no leases.
     #[must_use]
     pub const fn new(pace: LessorConfig) -> Self {
-        Self { pace, role: Role::Following }
+        Self { pace, role: Role::Following, early: EarlyGrants { term: Term(0), granted: BTreeMap::new() } }
     }
 
     /// The term in which it keeps leases.
@@ -197,7 +209,11 @@ impl Lessor {
         assert!(self.role == Role::Gaining(term), "a lessor is promoted once, by its own proof");
         assert!(asked <= now, "time goes on");
         let pace = self.pace;
+        let (early, is_own) = (core::mem::take(&mut self.early.granted), self.early.term == term);
         let kept = |row: LeaseRow| {
+            if let Some(granted) = early.get(&row.id).filter(|_| is_own) {
+                return (row.id, Kept::new(row.ttl, granted.saturating_add(millis(row.ttl)), 0 < row.remaining));
+            }
             let is_stored = 0 < row.remaining;
             let allowance = if mutated!(RemainderForgotten) { row.ttl } else { row.allowance() };
             let extension = if is_stored { 0 } else { pace.extension };
@@ -213,6 +229,16 @@ impl Lessor {
             leading.schedule_checkpoint(id, now, &self.pace);
         }
         self.role = Role::Leading(leading);
+    }
+
+    /// Apply created a lease by an entry of `term`; [`Self::on_lease`] follows.
+    pub fn on_granted(&mut self, id: LeaseId, term: Term, now: u64) {
+        if self.early.term != term {
+            self.early = EarlyGrants { term, granted: BTreeMap::new() };
+        }
+        if self.leading() != Some(term) && self.early.granted.len() < EARLY_GRANTS_MAX {
+            self.early.granted.insert(id, now);
+        }
     }
 
     /// Apply created a lease, or changed what is stored of it.
@@ -237,6 +263,7 @@ impl Lessor {
 
     /// Apply removed a lease.
     pub fn on_removed(&mut self, id: LeaseId) {
+        self.early.granted.remove(&id);
         let Role::Leading(leading) = &mut self.role else { return };
         if let Some(kept) = leading.leases.remove(&id) {
             leading.forget_moments(id, &kept);

@@ -125,14 +125,15 @@ impl LessorState {
         self.lessor.lock().expect("a panic ends the process")
     }
 
-    /// Apply wrote something: `table`, whose lock is held, and the lessor follow.
-    pub(super) fn on_write(&self, table: &mut LeaseTable, write: &Write) {
+    /// An entry of `term` wrote something: `table`, whose lock is held, and the lessor follow.
+    pub(super) fn on_write(&self, table: &mut LeaseTable, write: &Write, term: Term) {
         match write {
             Write::Lease(row) => {
+                let mut lessor = self.lessor();
                 if table.get(row.id).is_none() {
                     self.counts.on_granted(row.ttl);
+                    lessor.on_granted(row.id, term, self.now());
                 }
-                let mut lessor = self.lessor();
                 lessor.on_lease(*row, self.now());
                 self.granted.notify_one();
             }

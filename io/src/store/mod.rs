@@ -222,7 +222,7 @@ impl<B: Backend> Store<B> {
             if matches!(write, Write::Compacted(_)) {
                 self.shared.compacted.notify_one();
             }
-            self.shared.keeping.on_write(&mut state.leases, &write);
+            self.shared.keeping.on_write(&mut state.leases, &write, term);
             if let Write::Auth(write) = &write {
                 self.shared.tokens.on_write(write, index);
             }
