@@ -399,6 +399,14 @@ impl Inner {
         let configuration = raft.configuration();
         let seen = self.members.get_mut(&raft.id()).expect("it was just made");
         if !is_known && seen.configuration != *configuration {
+            // A sole voter that takes a second one can commit nothing until that runs and has the log: as after an election.
+            let has_grown = seen.configuration.is_sole_voter(raft.id()) && 1 < configuration.voters.len();
+            if let Some(reign) = self.leaderships.last_mut().filter(|each| has_grown && Some(each.term) == seen.leading)
+            {
+                let next = Leadership { from: now(), commits: None, ..*reign };
+                reign.until = Some(now());
+                self.leaderships.push(next);
+            }
             (seen.configuration, seen.cluster) = (configuration.clone(), None);
         }
         let Ok(number) = self.roster.number(configuration, seen.cluster, (applied, commit)) else {
