@@ -85,8 +85,7 @@ async fn a_key_goes_with_its_lease_and_not_before() {
     assert!(Duration::from_millis(5_800) <= asked.elapsed(), "the renewals held it");
     assert!(has(&mut kv, "freed").await, "a key that was detached stays");
     // The lessor looks for the answers to what it asked on its next tick.
-    tokio::time::sleep(Duration::from_millis(300)).await;
-    let metrics = home.get(home.client_port, "/metrics");
+    let metrics = home.counts("etcd_debugging_server_lease_expired_total 2").await;
     for line in [
         "etcd_debugging_lease_granted_total 2",
         "etcd_debugging_lease_revoked_total 2",

@@ -98,6 +98,19 @@ impl Home {
         }
     }
 
+    /// Waits until the metrics have this, and answers them.
+    pub(crate) async fn counts(&self, text: &str) -> String {
+        let began = Instant::now();
+        loop {
+            let metrics = self.get(self.client_port, "/metrics");
+            if metrics.contains(text) {
+                return metrics;
+            }
+            assert!(began.elapsed() < PATIENCE, "no {text:?} in\n{metrics}");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+
     /// From now on the member is started to go on alone.
     pub(crate) fn force(&mut self) {
         self.args.push("--force-new-cluster".to_owned());

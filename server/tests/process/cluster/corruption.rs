@@ -77,7 +77,7 @@ async fn a_leader_names_the_member_that_holds_other_data_and_the_cluster_can_be_
     let home = &cluster.nodes[by].home;
     let metric = format!("\netcd_server_corrupt_revision{{server_id=\"{id:x}\"}} ");
     let named = format!("{{first_key=\"changed\",last_key=\"changed\",server_id=\"{id:x}\"}} {revision}\n");
-    assert!(home.get(home.client_port, "/metrics").contains(&format!("\netcd_server_corrupt_revision{named}")));
+    home.counts(&format!("\netcd_server_corrupt_revision{named}")).await;
     let put = pb::PutRequest { key: "e".into(), ..Default::default() };
     assert_eq!(cluster.nodes[by].kv().put(put).await.unwrap_err().message(), "etcdserver: corrupt cluster");
 
