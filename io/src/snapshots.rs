@@ -44,26 +44,26 @@ pub struct ReceivedSnapshot {
     pub path: PathBuf,
     /// What the sender is told.
     pub answer: oneshot::Sender<Result<(), SnapshotRefused>>,
-    /// Counts it among those under way.
+    /// Keeps others away.
     pub under_way: InstallGuard,
 }
 
-/// A store that is being taken over. It is one as long as this is kept.
+/// A store that is being taken over. It is one as long as this is kept, and the only one.
 #[derive(Debug)]
 pub struct InstallGuard(Arc<Gauges>);
 
 impl InstallGuard {
-    /// One more, counted in `gauges`.
+    /// Counts one in `gauges`, unless there is one already.
     #[must_use]
-    pub fn new(gauges: Arc<Gauges>) -> Self {
-        gauges.counted().installing.fetch_add(1, Ordering::Relaxed);
-        Self(gauges)
+    pub fn new(gauges: Arc<Gauges>) -> Option<Self> {
+        let is_first = gauges.counted().installing.compare_exchange(0, 1, Ordering::AcqRel, Ordering::Acquire).is_ok();
+        is_first.then(|| Self(gauges))
     }
 }
 
 impl Drop for InstallGuard {
     fn drop(&mut self) {
-        self.0.counted().installing.fetch_sub(1, Ordering::Relaxed);
+        self.0.counted().installing.store(0, Ordering::Release);
     }
 }
 

@@ -15,6 +15,7 @@ use detcd_io::handle::DriverHandle;
 use detcd_io::limits;
 use detcd_io::snapshots::SnapshotEvent;
 use detcd_io::stats::{CommitStats, LogStats};
+use detcd_io::store::Store;
 use detcd_io::store::backend::Backend;
 use detcd_io::store::leases::LeaseSettings;
 use detcd_io::wal::{Metadata, Writer};
@@ -126,7 +127,7 @@ pub fn assemble<D: Disk, B: Backend>(
     let places = places(config);
     let (defragment, defragments) = mpsc::channel(limits::DEFRAGMENT_ASKS_MAX);
     let defragmenter = Defragmenter::new(defragments, config.store.copy_chunk);
-    let committer = Committer::new(booted.store.backend().clone(), disk, places, job_queue, completer, defragmenter);
+    let committer = Committer::new(booted.store.clone(), disk, places, job_queue, completer, defragmenter);
     let (log_stats, commits) = (Arc::clone(booted.wal.stats()), Arc::clone(committer.stats()));
     let written = DiskStats { log: log_stats, commits, skips_fsync: config.data.unsafe_no_fsync };
     booted.store.set_token_ttl(config.auth.token_ttl);
@@ -145,8 +146,8 @@ pub fn assemble<D: Disk, B: Backend>(
         stop: stopped,
     });
     let compactor = Compactor::new(booted.store.clone(), handle.clone(), config.store.sweeps, fault_line.clone());
-    let (backend, disk) = (booted.store.backend().clone(), booted.wal.disk().clone());
-    let (snapshot_workers, copies) = snapshot_workers((backend, disk), config, &handle, carrying);
+    let (store, disk) = (booted.store.clone(), booted.wal.disk().clone());
+    let (snapshot_workers, copies) = snapshot_workers((store, disk), config, &handle, carrying);
     let lessor = LessorTask::new(booted.store.clone(), handle.clone(), limits.timeout);
     let (fanout, watchers) = Fanout::new(booted.store.clone(), handle.clone(), dice, watching, fault_line.clone());
     let member = ServerContext::new(ContextParts {
@@ -187,16 +188,17 @@ fn worker_queues() -> (SnapshotQueues, SnapshotWorkerQueues) {
 }
 
 fn snapshot_workers<D: Disk, B: Backend>(
-    (backend, disk): (B, D),
+    (store, disk): (Store<B>, D),
     config: &Config,
     handle: &DriverHandle,
     lines: SnapshotWorkerQueues,
 ) -> (SnapshotWorkers<D, B>, CopierHandle) {
     let SnapshotWorkerQueues { wanted, installs, carried } = lines;
     let (places, gauges) = (&config.data.places, handle.shared_gauges());
-    let (copier, copies) = copier(backend.clone(), disk.clone(), &places.snap(), config.store.copy_chunk, gauges);
+    let (copier, copies) =
+        copier(store.backend().clone(), disk.clone(), &places.snap(), config.store.copy_chunk, gauges);
     let line = (installs, carried.clone());
-    let installer = Installer::new(backend, disk, places.clone(), lease_rules(config), line);
+    let installer = Installer::new(store, disk, places.clone(), line);
     let snapshot_sender = SnapshotSender::new(handle.clone(), copies.clone(), wanted, carried);
     (SnapshotWorkers { copier, installer, snapshot_sender }, copies)
 }
@@ -226,8 +228,7 @@ fn places(config: &Config) -> Places {
         count => count,
     };
     Places {
-        wal: config.data.places.wal_dir.clone(),
-        snap: config.data.places.snap(),
+        paths: config.data.places.clone(),
         wals_max: kept(config.data.wals_max).max(WALS_LEAST),
         snaps_max: kept(config.data.snapshots_max),
     }

@@ -57,8 +57,6 @@ pub enum Ended<S> {
     Signal(S),
     /// It was removed from the cluster.
     Removed,
-    /// A leader sent it a store, on which it starts again.
-    Installing,
 }
 
 /// How it ended otherwise.
@@ -229,7 +227,6 @@ fn ended_by_itself<S>(ended: Result<Result<driver::Ended, Fault>, JoinError>) ->
             tracing::warn!("the data-dir used by this member must be removed");
             Ok(Ended::Removed)
         }
-        driver::Ended::Installing => Ok(Ended::Installing),
         driver::Ended::Stopped => Err(Failure::Fault(Fault::Gone("the driver"))),
     }
 }

@@ -67,8 +67,6 @@ pub(crate) enum News {
     Faulted(Fault),
     /// It ended as it was asked to.
     Stopped,
-    /// A leader sent it a store, on which it starts again.
-    Installing,
     /// It was removed from its cluster.
     Removed,
 }
@@ -228,7 +226,6 @@ pub(crate) async fn live(life: Life, start: Start, config: Config, running: Runn
     match life::live(parts, receiver, &config, &mut process).await {
         Ok(Ended::Signal(())) => News::Stopped,
         Ok(Ended::Removed) => News::Removed,
-        Ok(Ended::Installing) => News::Installing,
         Err(Failure::Fault(fault)) => News::Faulted(fault),
         Err(Failure::Inconsistent(why)) => News::Inconsistent(why),
         Err(Failure::Process(error)) => panic!("a process without threads and sockets failed: {error}"),

@@ -224,7 +224,11 @@ impl Backend for SimBackend {
         Ok(())
     }
 
-    async fn detach(&self, copy: Self, to: &Path) -> Result<(), Fault> {
+    fn switch_to(&self, copy: Self) {
+        self.inode.store(copy.inode(), Ordering::Relaxed);
+    }
+
+    async fn detach(&self, copy: &Self, to: &Path) -> Result<(), Fault> {
         let (file, disk) = (copy.home.join("data.mdb"), SimDisk::new(self.life.clone()));
         disk.rename(&file, to).await.map_err(Fault::disk("rename", &file))?;
         let parent = to.parent().unwrap_or(to);

@@ -397,7 +397,7 @@ impl World {
                 }
                 return;
             }
-            News::Stopped | News::Installing => None,
+            News::Stopped => None,
             // The store tells of it before anybody looks at the log, so also where that has rotted.
             News::Removed
             | News::Refused(BootError::Refused(StartRefusal::Removed))

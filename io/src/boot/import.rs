@@ -11,10 +11,8 @@ mod source;
 mod tests;
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use detcd_core::ids::Index;
-use detcd_core::membership::Membership;
 use detcd_core::raft::snapshot::Snapshot;
 use detcd_core::raft::{Configuration, LogPosition};
 
@@ -165,7 +163,7 @@ fn digest_of<B: Backend>(backend: &B) -> Result<Digest, Fault> {
     Ok(digest)
 }
 
-/// Fills an empty store from a file that a leader sent, which must stand where the leader said, with the members it said.
+/// Fills an empty store from a file that a leader sent, which must stand where the leader said, with the members it said. Answers it loaded.
 ///
 /// # Errors
 /// The file is damaged, about something else, or of a store that cannot be taken over yet; or the machine failed.
@@ -175,7 +173,7 @@ pub(crate) async fn receive<D: Disk, B: Backend>(
     store: &B,
     rules: LeaseSettings,
     snapshot: &Snapshot,
-) -> Result<Arc<Membership>, Fault> {
+) -> Result<Store<B>, Fault> {
     let source = Source::open(disk, path.to_owned()).await?;
     let Snapshot { mark, configuration } = snapshot;
     let applied = source.applied();
@@ -188,12 +186,11 @@ pub(crate) async fn receive<D: Disk, B: Backend>(
         return Err(source.unfit("what was copied is not what was read".to_owned()));
     }
     let loaded = Store::load(store.clone(), rules).await?;
-    let membership = loaded.membership();
-    let members = Configuration::of(&membership);
+    let members = Configuration::of(&loaded.membership());
     if members != *configuration {
         return Err(source.unfit(format!("its members are {members}, the snapshot's {configuration}")));
     }
-    Ok(membership)
+    Ok(loaded)
 }
 
 /// Throws away what an import left that was cut short.

@@ -40,17 +40,22 @@ pub(crate) async fn settle<D: Disk>(disk: &D, places: &MemberPaths, takes_newest
     for mark in found {
         let waiting = file(places, mark);
         if newest == Some(mark) {
-            let store = places.store();
-            disk.create_dir_all(&store).await.map_err(Fault::disk("create", &store))?;
-            let home = store.join("data.mdb");
-            disk.rename(&waiting, &home).await.map_err(Fault::disk("rename", &waiting))?;
-            sync(disk, &store).await?;
+            put_in_place(disk, places, mark).await?;
             tracing::info!(index = mark.index.0, term = mark.term.0, "installed the store that a leader sent");
         } else {
             disk.remove_file(&waiting).await.map_err(Fault::disk("remove", &waiting))?;
         }
     }
     sync(disk, &member).await
+}
+
+/// Makes the file of a received store that of the store, durably.
+pub(crate) async fn put_in_place<D: Disk>(disk: &D, places: &MemberPaths, mark: LogPosition) -> Result<(), Fault> {
+    let (waiting, store) = (file(places, mark), places.store());
+    disk.create_dir_all(&store).await.map_err(Fault::disk("create", &store))?;
+    disk.rename(&waiting, &store.join("data.mdb")).await.map_err(Fault::disk("rename", &waiting))?;
+    sync(disk, &store).await?;
+    sync(disk, &places.member()).await
 }
 
 /// Removes files whose receiving was cut short: nobody names them.

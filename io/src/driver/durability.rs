@@ -44,14 +44,26 @@ pub(super) struct Durability<B> {
     /// The newest entry that the engine was allowed to forget.
     pub(super) trimmed: Index,
     settings: Settings,
-    /// When the batch being filled is committed at the latest.
-    due: Option<Instant>,
+    batching: Batching,
     log_room: DiskSpace,
     /// When to ask the log writer for room again, while there is none.
     room_due: Option<Instant>,
     store_full: bool,
     flushes: Flushes,
     marking: Marking,
+}
+
+/// What goes to the committer next.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum Batching {
+    /// Nothing.
+    Idle,
+    /// The batch being filled, then at the latest.
+    Due(Instant),
+    /// A leader's store, once no batch is on its way. What else was applied is part of that store.
+    Install(LogPosition),
+    /// Nothing, until it has installed that store.
+    Installing,
 }
 
 /// Who waits until what is applied is durable in the store.
@@ -106,7 +118,7 @@ impl<B: Backend> Durability<B> {
             outgoing: wal::Batch::default(),
             first_ask: None,
             trimmed: settings.marked,
-            due: None,
+            batching: Batching::Idle,
             log_room: DiskSpace::Enough,
             room_due: None,
             store_full: false,
@@ -168,14 +180,34 @@ impl<B: Backend> Durability<B> {
 
     /// Whether what is applied may be read at once. It may.
     pub(super) fn may_read(&self) -> bool {
-        !mutated!(ReadsWaitForBatch) || self.due.is_none()
+        !mutated!(ReadsWaitForBatch) || self.due().is_none()
+    }
+
+    const fn due(&self) -> Option<Instant> {
+        if let Batching::Due(due) = self.batching { Some(due) } else { None }
+    }
+
+    /// Has the store that a leader sent take the place of the present one.
+    pub(super) const fn install(&mut self, mark: LogPosition) {
+        self.batching = Batching::Install(mark);
+    }
+
+    /// It did, and is durable at `applied`, which is the log's newest mark.
+    pub(super) fn on_installed(&mut self, applied: Index) {
+        (self.batching, self.trimmed) = (Batching::Idle, applied);
+        if let MarkState::At(marked) = &mut self.marking.state {
+            *marked = applied;
+        }
+        for answer in std::mem::take(&mut self.flushes.open) {
+            self.flush(answer);
+        }
     }
 
     /// When something here is due.
     pub(super) fn deadline(&self) -> Option<Instant> {
         // The committer's completion wakes the driver; until then there is nothing to be early for.
         let (_, committing) = self.store.open_batch();
-        [self.due.filter(|_| !committing), self.room_due].into_iter().flatten().min()
+        [self.due().filter(|_| !committing), self.room_due].into_iter().flatten().min()
     }
 
     /// Takes a report of the log writer. Returns how many writes became durable.
@@ -228,6 +260,7 @@ impl<B: Backend> Durability<B> {
                     self.outgoing.mark = Some(marked);
                 }
             }
+            Some(Completion::Installed) => unreachable!("the driver takes it"),
             Some(Completion::Failed(fault)) => return Err(fault),
             None => return Err(Fault::Gone("the committer")),
         }
@@ -253,22 +286,31 @@ impl<B: Backend> Durability<B> {
     fn seal_if_due(&mut self, raft: &Raft, now: Instant) -> Result<(), Fault> {
         let (operations, committing) = self.store.open_batch();
         let pending = self.store.applied();
-        if operations == 0 {
-            self.due = None;
-            return Ok(());
-        }
-        let due = *self.due.get_or_insert(now + self.settings.batch_interval);
+        let due = match self.batching {
+            Batching::Install(mark) if !committing => {
+                self.batching = Batching::Installing;
+                return self.try_job(Job::Install(mark));
+            }
+            Batching::Install(_) | Batching::Installing => return Ok(()),
+            Batching::Idle | Batching::Due(_) if operations == 0 => {
+                self.batching = Batching::Idle;
+                return Ok(());
+            }
+            Batching::Idle => now + self.settings.batch_interval,
+            Batching::Due(due) => due,
+        };
+        self.batching = Batching::Due(due);
         let wanted = operations >= self.settings.batch_operations
             || due <= now
             || !self.flushes.open.is_empty()
             || !self.has_room_to_apply();
         if committing {
-            self.due = Some(due.max(now + self.settings.batch_interval));
+            self.batching = Batching::Due(due.max(now + self.settings.batch_interval));
             return Ok(());
         }
         if wanted {
             assert!(pending.index <= raft.commit(), "only what is committed is applied");
-            self.due = None;
+            self.batching = Batching::Idle;
             let batch = self.store.seal();
             self.flushes.sealed = std::mem::take(&mut self.flushes.open);
             if mutated!(OverlayDroppedAtSeal) {
@@ -335,6 +377,10 @@ impl<B: Backend> Durability<B> {
     pub(super) async fn finish(mut self) -> Result<(), Fault> {
         // A full queue drops no more than a crash would.
         let _ = self.lines.log.try_send(std::mem::take(&mut self.outgoing));
+        if matches!(self.batching, Batching::Install(_) | Batching::Installing) {
+            // What is applied belongs to the store that goes.
+            return Ok(());
+        }
         let patience = tokio::time::sleep(FINISH_PATIENCE);
         tokio::pin!(patience);
         loop {
@@ -355,7 +401,7 @@ impl<B: Backend> Durability<B> {
                     Some(
                         Completion::Snapshotted { .. }
                         | Completion::NoRoomToSnapshot { .. }
-                        | Completion::Defragmented { .. },
+                        | Completion::Defragmented { .. } | Completion::Installed,
                     ) => {}
                 },
                 () = &mut patience => return Ok(()),

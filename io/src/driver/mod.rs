@@ -42,8 +42,7 @@ use crate::entropy::Entropy;
 use crate::fault::Fault;
 use crate::handle::{DriverHandle, Progress, ProposeError, Request, RequestIds};
 use crate::peer::Incoming;
-use crate::snapshots::OutgoingSnapshot;
-use crate::snapshots::SnapshotEvent;
+use crate::snapshots::{InstallGuard, OutgoingSnapshot, SnapshotEvent};
 use crate::store::Store;
 use crate::store::backend::Backend;
 use crate::store::overlay::OverlayMax;
@@ -128,8 +127,8 @@ struct SnapshotTransfers {
     shipping_until: Option<Instant>,
     /// When it ends because it was removed.
     removed_due: Option<Instant>,
-    /// Whether the store that counts is another one now.
-    is_installing: bool,
+    /// From when the engine has accepted a leader's store until that is installed.
+    installing: Option<InstallGuard>,
     /// The newest term in which this member asked for votes.
     campaigned: Term,
 }
@@ -141,8 +140,6 @@ pub enum Ended {
     Stopped,
     /// The member was removed from its cluster, for good.
     Removed,
-    /// A leader sent a store: the member has to start again, on that one.
-    Installing,
 }
 
 /// Everything the driver runs on.
@@ -222,6 +219,7 @@ impl<B: Backend> Driver<B> {
                 Wake::Carried(SnapshotEvent::Staged(staged)) => self.on_staged(staged)?,
                 Wake::Urgent(ask) => urgent = Some(ask),
                 Wake::Report(report) => self.on_report(report)?,
+                Wake::Completion(Some(Completion::Installed)) => self.on_installed()?,
                 Wake::Completion(completion) => self.durable.on_completion(completion)?,
             }
             let mut now = Instant::now();
@@ -243,9 +241,6 @@ impl<B: Backend> Driver<B> {
             self.carry_out(now)?;
             self.durable.hand_on(&self.raft, now)?;
             self.tell();
-            if self.turnover.is_installing {
-                return Ok(Ended::Installing);
-            }
         }
     }
 
@@ -429,8 +424,8 @@ impl<B: Backend> Driver<B> {
                 }
                 Effect::MakeSnapshot { to } => lost.extend(self.ask_for_copy(to)),
                 Effect::Install { snapshot } => {
-                    tracing::info!(index = snapshot.mark.index.0, "starting again on the store that a leader sent");
-                    self.turnover.is_installing = true;
+                    tracing::info!(index = snapshot.mark.index.0, "applying snapshot");
+                    self.durable.install(snapshot.mark);
                 }
                 Effect::Send { to, message } if matches!(message, Message::Snapshot { .. }) => {
                     lost.extend(self.ship(to, message));

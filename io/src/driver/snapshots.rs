@@ -21,6 +21,8 @@ use crate::workers::install_snapshot::Job;
 
 /// How long entries are kept for a member after it was sent the store (etcd's own time).
 const SHIPPED_PATIENCE: Duration = Duration::from_secs(30);
+/// What the sender of a second store is told.
+const BUSY: &str = "another snapshot is being installed";
 
 impl<B: Backend> Driver<B> {
     /// Has a copy made for a member. Answers what the engine is told if that cannot be.
@@ -84,24 +86,45 @@ impl<B: Backend> Driver<B> {
             return Ok(());
         }
         let snapshot = snapshot.clone();
-        let under_way = InstallGuard::new(self.handle.shared_gauges());
+        let Some(under_way) = InstallGuard::new(self.handle.shared_gauges()) else {
+            let _ = lines.snapshot_workers.installs.try_send(Job::Drop(path));
+            let _ = answer.send(refused(BUSY));
+            return Ok(());
+        };
         let job = Job::Stage(ReceivedSnapshot { from, message, snapshot, path, answer, under_way });
         if let Err(full) = lines.snapshot_workers.installs.try_send(job)
             && let Job::Stage(ReceivedSnapshot { answer, .. }) = full.into_inner()
         {
-            let _ = answer.send(refused("another snapshot is being installed"));
+            let _ = answer.send(refused(BUSY));
         }
         Ok(())
     }
 
     /// A store that a leader sent is ready: the engine decides whether it counts.
     pub(super) fn on_staged(&mut self, staged: StagedStore) -> Result<(), Fault> {
-        let ReceivedSnapshot { from, message, snapshot, answer, .. } = staged.received;
-        if self.receive(from, message)? != Received::SnapshotAccepted {
+        let ReceivedSnapshot { from, message, snapshot, answer, under_way, .. } = staged.received;
+        if self.receive(from, message)? == Received::SnapshotAccepted {
+            self.turnover.installing = Some(under_way);
+        } else {
             // The next start would remove it, too.
             let _ = self.durable.lines.snapshot_workers.installs.try_send(Job::Forget(snapshot.mark));
         }
         let _ = answer.send(Ok(()));
+        Ok(())
+    }
+
+    /// The store is the leader's: everything that follows it catches up, and the engine goes on behind it.
+    pub(super) fn on_installed(&mut self) -> Result<(), Fault> {
+        let store = self.durable.store.clone();
+        let applied = store.applied();
+        self.durable.on_installed(applied.index);
+        self.applier.on_installed();
+        store.load_tenants()?;
+        self.line.follow(&store.membership(), self.raft.leader());
+        self.handle.gauges().tell_applied(applied.index, applied.term);
+        self.step(Input::Applied { upto: applied.index });
+        self.turnover.installing = None;
+        tracing::info!(index = applied.index.0, revision = store.current(), "applied snapshot");
         Ok(())
     }
 }

@@ -202,8 +202,8 @@ impl World {
         let (receiver, receiver_handle) = receiver(self.disk.clone(), &self.places.snap());
         let (jobs, todo) = mpsc::channel(1);
         let (done, staged) = mpsc::channel(1);
-        let installer =
-            Installer::new(self.shelf.clone(), self.disk.clone(), self.places.clone(), rules(), (todo, done));
+        let store = ready(Store::load(self.shelf.clone(), rules())).expect("an empty store");
+        let installer = Installer::new(store, self.disk.clone(), self.places.clone(), (todo, done));
         let work = self.take_in(announced, (database, plan), receiver_handle, (jobs, staged));
         alongside(work, vec![Box::pin(receiver.run()), Box::pin(installer.run())])
     }
@@ -231,7 +231,7 @@ impl World {
             self.disk.fail_syncs(1);
         }
         let (answer, answered) = oneshot::channel();
-        let under_way = InstallGuard::new(Arc::new(Gauges::default()));
+        let under_way = InstallGuard::new(Arc::new(Gauges::default())).expect("the first one");
         let received = ReceivedSnapshot { from, message, snapshot, path, answer, under_way };
         jobs.send(Job::Stage(received)).await.map_err(|_| "nobody takes it".to_owned())?;
         tokio::select! {
@@ -308,7 +308,11 @@ impl Backend for Shelf {
         self.memory.replace(copy.memory).await
     }
 
-    async fn detach(&self, copy: Self, to: &Path) -> Result<(), Fault> {
+    fn switch_to(&self, copy: Self) {
+        self.memory.switch_to(copy.memory);
+    }
+
+    async fn detach(&self, copy: &Self, to: &Path) -> Result<(), Fault> {
         *self.shelved.lock().expect("one thread") = copy.memory.tables();
         self.disk.rename(&self.copy, to).await.map_err(Fault::disk("rename", to))
     }

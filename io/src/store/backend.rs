@@ -97,7 +97,7 @@ pub trait Backend: Clone + Send + Sync + 'static {
     /// The size after the last commit.
     fn size(&self) -> impl Future<Output = Result<Size, Fault>> + Send;
 
-    /// The store as the last committed batch left it. Pages that change meanwhile are kept for it, so nobody holds one while waiting for a client or a peer.
+    /// The store as the last committed batch left it. Pages that change meanwhile are kept for it, so nobody holds one while waiting for a client, or without a bound for a peer.
     fn freeze(&self) -> Result<Self::Frozen, Fault>;
 
     /// Puts rows as they are, as one durable transaction. Those of an empty store come fastest in the order of their keys.
@@ -110,13 +110,16 @@ pub trait Backend: Clone + Send + Sync + 'static {
     /// it is one or the other. After an error nobody knows which.
     fn replace(&self, copy: Self) -> impl Future<Output = Result<(), Fault>> + Send;
 
-    /// Gives back a bit of the room of what [`Backend::replace`] has replaced, unless it is still read. To be called, with rests, until nothing is left.
+    /// Gives back a bit of the room of what was replaced, unless it is still read. To be called, with rests, until nothing is left.
     fn release(&self) -> impl Future<Output = Release> + Send {
         async { Release::Done }
     }
 
-    /// Closes `copy`, which [`Backend::beside`] made, and gives its file this name, durably. Renamed into the store's directory as `data.mdb` while no store is open there, it is the store.
-    fn detach(&self, copy: Self, to: &Path) -> impl Future<Output = Result<(), Fault>> + Send;
+    /// Gives the file of `copy`, which [`Backend::beside`] made, this name, durably. Renamed into the store's directory as `data.mdb`, it is the store of the next start.
+    fn detach(&self, copy: &Self, to: &Path) -> impl Future<Output = Result<(), Fault>> + Send;
+
+    /// Goes on with `copy`, whose file has become the store's, for all clones. It does not block, and nothing is committed meanwhile.
+    fn switch_to(&self, copy: Self);
 
     /// Removes a copy that is not wanted any more.
     fn discard(&self, copy: Self) -> impl Future<Output = ()> + Send;

@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
 use detcd_core::ids::Revision;
@@ -17,6 +18,10 @@ use super::backend::Backend;
 use super::buckets::{self, Bucket, RevisionKey};
 use super::hash::KeysHash;
 
+/// How long a sweep waits for readers that began before its compaction. Who reads on is told that the revision is compacted.
+pub(crate) const READERS_PATIENCE: Duration = Duration::from_secs(5);
+/// The pause between two looks at those readers.
+pub(crate) const READERS_PAUSE: Duration = Duration::from_millis(10);
 /// Sweeps that wait. Beyond it the newest two are made one, which takes no hash. The first one, which may be at work, is left alone.
 const SWEEPS_MAX: usize = 64;
 /// Hashes of compactions that are remembered, as in etcd.
@@ -96,6 +101,20 @@ impl Compactions {
         self.now.clone()
     }
 
+    /// Whether anybody reads, whenever it began.
+    pub(super) fn is_read(&self) -> bool {
+        let mut earlier = self.queue.iter().flat_map(|sweep| &sweep.readers);
+        1 < Arc::strong_count(&self.now.era) || earlier.any(|era| era.strong_count() > 0)
+    }
+
+    /// Goes on for the store that this one replaces: with its readers, its hashes, and those who wait for its sweeps.
+    pub(super) fn take_over(&mut self, earlier: &mut Self) {
+        (self.now, self.hashes) = (std::mem::take(&mut earlier.now), std::mem::take(&mut earlier.hashes));
+        if let Some(sweep) = self.queue.back_mut() {
+            sweep.waiting.extend(earlier.queue.drain(..).flat_map(|sweep| sweep.waiting));
+        }
+    }
+
     /// A compaction at `revision` was applied.
     pub(super) fn on_compacted(&mut self, revision: i64) {
         assert!(self.compacted < revision, "apply lets compactions only go forward");
@@ -153,7 +172,7 @@ impl<B: Backend> Store<B> {
             last.waiting.push(end);
             ended
         };
-        // The other end is dropped only with the store.
+        // The other end is dropped only with the store, or for one that is swept already.
         let _ = ended.await;
     }
 

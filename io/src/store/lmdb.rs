@@ -1,6 +1,6 @@
 //! The store in production: LMDB through heed, under `member/lmdb/`.
 //!
-//! The map is sized once at open and does not limit the data; the quota is another matter. Read transactions live for one call, but for those of a local copy. The file is checked
+//! The map is sized once at open and does not limit the data; the quota is another matter. Read transactions live for one call, but for those of a copy. The file is checked
 //! by [`super::meta`] before LMDB maps it, because LMDB trusts what it maps.
 
 mod generation;
@@ -155,18 +155,16 @@ impl Backend for Lmdb {
     }
 
     async fn replace(&self, copy: Self) -> Result<(), Fault> {
+        self.detach(&copy, &self.shared.home.join("data.mdb")).await?;
+        self.switch_to(copy);
+        Ok(())
+    }
+
+    fn switch_to(&self, copy: Self) {
         let next = copy.generation();
-        let (file, home) = (next.directory.join("data.mdb"), &self.shared.home);
-        fs::rename(&file, home.join("data.mdb")).map_err(Fault::disk("rename", &file))?;
-        let sync = fs::File::open(home).and_then(|directory| directory.sync_all());
-        sync.map_err(Fault::disk("sync", home))?;
-        let directory = next.directory.clone();
         // Readers wait for the exchange, and not for what becomes of the earlier one.
         let before = std::mem::replace(&mut *self.shared.generation.write().expect("a panic ends the process"), next);
         self.replaced().push_back(Replaced::Read(before));
-        // Nothing but LMDB's lock file is left there, and the next start would remove it too.
-        let _ = fs::remove_dir_all(directory);
-        Ok(())
     }
 
     async fn release(&self) -> Release {
@@ -185,15 +183,14 @@ impl Backend for Lmdb {
         }
     }
 
-    async fn detach(&self, copy: Self, to: &Path) -> Result<(), Fault> {
+    async fn detach(&self, copy: &Self, to: &Path) -> Result<(), Fault> {
         let directory = copy.generation().directory.clone();
-        // The last handle closes the environment.
-        drop(copy);
         let file = directory.join("data.mdb");
         fs::rename(&file, to).map_err(Fault::disk("rename", &file))?;
         let parent = to.parent().unwrap_or(to);
         let sync = fs::File::open(parent).and_then(|directory| directory.sync_all());
         sync.map_err(Fault::disk("sync", parent))?;
+        // Nothing but LMDB's lock file is left there, and the next start would remove it too.
         let _ = fs::remove_dir_all(directory);
         Ok(())
     }

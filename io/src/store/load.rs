@@ -91,6 +91,7 @@ impl<B: Backend> Store<B> {
                 compacted: Notify::new(),
                 keeping: LessorState::new(rules),
                 tokens: super::tokens::Tokens::default(),
+                installation: super::install::Installation::default(),
                 tenants: super::tenants::TenantState::default(),
                 allocated: AtomicU64::new(0),
                 in_use: AtomicU64::new(0),

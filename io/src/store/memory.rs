@@ -170,12 +170,16 @@ impl Backend for MemoryBackend {
     }
 
     async fn replace(&self, copy: Self) -> Result<(), Fault> {
-        let copied = copy.tables();
-        *self.lock() = copied;
+        self.switch_to(copy);
         Ok(())
     }
 
-    async fn detach(&self, _: Self, to: &Path) -> Result<(), Fault> {
+    fn switch_to(&self, copy: Self) {
+        let copied = copy.tables();
+        *self.lock() = copied;
+    }
+
+    async fn detach(&self, _: &Self, to: &Path) -> Result<(), Fault> {
         // It has no file that could get a name.
         Err(Fault::disk("rename", to)(std::io::ErrorKind::Unsupported.into()))
     }

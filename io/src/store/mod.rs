@@ -4,7 +4,7 @@
 //! lock that is held for one command or one bounded chunk, never across an await and never while the backend is read.
 //!
 //! Reading order: [`buckets`] (etcd's tables), [`batch`], [`overlay`], [`backend`] (the trait), [`lmdb`], [`memory`], [`leases`],
-//! [`auth`], [`tokens`], [`tenants`], [`load`] and [`index_file`] (start-up), [`hash`], [`compaction`], [`online_copy`] (defragmentation), [`export`] (as etcd's file), [`recent_revisions`] and [`history`] (what watchers read).
+//! [`auth`], [`tokens`], [`tenants`], [`load`] and [`index_file`] (start-up), [`hash`], [`compaction`], [`online_copy`] (defragmentation), [`export`] (as etcd's file), `install` (a leader's store), [`recent_revisions`] and [`history`] (what watchers read).
 
 pub mod auth;
 pub mod backend;
@@ -16,6 +16,7 @@ pub mod export;
 pub mod hash;
 pub mod history;
 pub mod index_file;
+mod install;
 pub mod leases;
 pub mod lmdb;
 pub mod load;
@@ -84,6 +85,7 @@ struct Shared<B> {
     compacted: Notify,
     keeping: LessorState,
     tokens: Tokens,
+    installation: install::Installation<B>,
     tenants: tenants::TenantState,
     allocated: AtomicU64,
     in_use: AtomicU64,

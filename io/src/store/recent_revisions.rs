@@ -53,6 +53,11 @@ impl RecentRevisions {
         }
     }
 
+    /// The same without what is kept, for a store that goes on after a gap.
+    pub(super) fn emptied(&self) -> Self {
+        Self { bytes_max: self.bytes_max, ..Self::default() }
+    }
+
     fn after(&self, position: i64, most: usize, current: i64) -> RevisionsSince {
         if position == current {
             return RevisionsSince::Next(Vec::new());

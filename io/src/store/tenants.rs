@@ -2,7 +2,7 @@
 //!
 //! Nothing of it is stored. Invariant: without a quota no lock is taken and no row is read for it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
@@ -109,18 +109,27 @@ impl<B: Backend> Store<B> {
         self.shared.tenants.tenants.lock().expect("a panic ends the process")
     }
 
-    /// Reads the quotas, while nothing is applied.
+    /// Reads the quotas, while nothing is applied. Tenants of a store that was replaced are counted anew.
     pub(crate) fn load_tenants(&self) -> Result<(), Fault> {
+        let mut gone: BTreeSet<Bytes> = self.tenants().all().keys().cloned().collect();
+        let usage = gone.iter().map(|prefix| (prefix.clone(), Usage::default())).collect();
+        self.follow_tenants(TenantChanges { quotas: Vec::new(), usage, is_estimated: !gone.is_empty() });
         let mut after = None;
         loop {
             let mut changes = TenantChanges::default();
             let take = |kv: KeyValue| changes.quotas.push((kv.key.slice(QUOTAS.len()..), Some(kv.value)));
             after = self.view().step(QUOTAS, self.current(), after.as_deref(), take)?;
+            for (prefix, _) in &changes.quotas {
+                gone.remove(prefix);
+            }
             self.follow_tenants(changes);
             if after.is_none() {
-                return Ok(());
+                break;
             }
         }
+        let quotas = gone.into_iter().map(|prefix| (prefix, None)).collect();
+        self.follow_tenants(TenantChanges { quotas, ..TenantChanges::default() });
+        Ok(())
     }
 
     /// Once the entry is absorbed.

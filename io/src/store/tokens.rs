@@ -76,13 +76,18 @@ impl Tokens {
             AuthWrite::TokensVoid(user) | AuthWrite::UserRemoved(user) => {
                 self.lock().tokens.retain(|_, token| token.user != *user);
             }
-            AuthWrite::Enabled(false) => self.lock().tokens.clear(),
+            AuthWrite::Enabled(false) => self.clear(),
             AuthWrite::Enabled(true)
             | AuthWrite::Revision(_)
             | AuthWrite::User(_)
             | AuthWrite::Role(_)
             | AuthWrite::RoleRemoved(_) => {}
         }
+    }
+
+    /// Forgets all of them.
+    pub(super) fn clear(&self) {
+        self.lock().tokens.clear();
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

@@ -100,6 +100,12 @@ impl<B: Backend> Applier<B> {
         self.applied
     }
 
+    /// Goes on where a store stands that a leader sent.
+    pub fn on_installed(&mut self) {
+        assert!(self.is_idle(), "nothing is applied while a store is installed");
+        self.applied = self.store.applied().index;
+    }
+
     /// Whether nothing waits.
     #[must_use]
     pub fn is_idle(&self) -> bool {

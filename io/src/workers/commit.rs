@@ -1,20 +1,23 @@
-//! The committer: sealed batches into the backend, log snapshots into `.snap` files, old log files out of the way. One job at a time, in order; when there is none, the next bit
+//! The committer: sealed batches into the backend, log snapshots into `.snap` files, old log files out of the way, a leader's store into its place. One job at a time, in order; when there is none, the next bit
 //! of a defragmentation.
 //!
 //! It owns a thread in production because its jobs block. A batch that finds no room is kept and tried again; any other failure ends the member.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use detcd_core::ids::Index;
+use detcd_core::raft::LogPosition;
 use tokio::sync::mpsc;
 
+use crate::boot::inspect::MemberPaths;
+use crate::boot::received;
 use crate::clock::Instant;
 use crate::disk::Disk;
 use crate::fault::Fault;
 use crate::snap::{self, Snapshot};
 use crate::stats::CommitStats;
+use crate::store::Store;
 use crate::store::backend::{Backend, Committed, Size};
 use crate::store::batch::{Applied, Batch};
 use crate::wal;
@@ -35,6 +38,8 @@ pub enum Job {
         /// The mark.
         mark: Index,
     },
+    /// Go on with the store that a leader sent; the log's record of it is durable.
+    Install(LogPosition),
 }
 
 /// What came of it.
@@ -64,6 +69,8 @@ pub enum Completion {
         /// Its index.
         index: Index,
     },
+    /// The store is the one that a leader sent.
+    Installed,
     /// The machine failed. Nothing follows.
     Failed(Fault),
 }
@@ -71,10 +78,8 @@ pub enum Completion {
 /// Where log files and `.snap` files are.
 #[derive(Clone, Debug)]
 pub struct Places {
-    /// The directory of the log.
-    pub wal: PathBuf,
-    /// The directory of `.snap` files.
-    pub snap: PathBuf,
+    /// The member's directories.
+    pub paths: MemberPaths,
     /// How many released log files stay.
     pub wals_max: usize,
     /// How many `.snap` files stay.
@@ -83,7 +88,7 @@ pub struct Places {
 
 /// The task that commits.
 pub struct Committer<B, D> {
-    backend: B,
+    store: Store<B>,
     disk: D,
     places: Places,
     jobs: mpsc::Receiver<Job>,
@@ -98,14 +103,14 @@ impl<B: Backend, D: Disk> Committer<B, D> {
     /// A committer fed by `jobs` that reports to `done`.
     #[must_use]
     pub fn new(
-        backend: B,
+        store: Store<B>,
         disk: D,
         places: Places,
         jobs: mpsc::Receiver<Job>,
         done: mpsc::Sender<Completion>,
         defragmenter: Defragmenter<B>,
     ) -> Self {
-        Self { backend, disk, places, jobs, done, defragmenter, stats: Arc::default(), purging: None }
+        Self { store, disk, places, jobs, done, defragmenter, stats: Arc::default(), purging: None }
     }
 
     /// What is counted.
@@ -139,7 +144,7 @@ impl<B: Backend, D: Disk> Committer<B, D> {
     }
 
     async fn defragment(&mut self) -> Result<Option<Completion>, Fault> {
-        let size = self.defragmenter.advance(&self.backend, &self.stats).await?;
+        let size = self.defragmenter.advance(self.store.backend(), &self.stats).await?;
         Ok(size.map(|size| Completion::Defragmented { size }))
     }
 
@@ -149,7 +154,7 @@ impl<B: Backend, D: Disk> Committer<B, D> {
             Job::Snapshot(file) => {
                 let began = Instant::now();
                 let index = file.mark.index;
-                match snap::save(&self.disk, &self.places.snap, &file).await {
+                match snap::save(&self.disk, &self.places.paths.snap(), &file).await {
                     Err(fault) if fault.is_no_room() => {
                         tracing::error!(%fault, "no room for a snapshot file; another one is made later");
                         return Ok(Some(Completion::NoRoomToSnapshot { index }));
@@ -163,15 +168,25 @@ impl<B: Backend, D: Disk> Committer<B, D> {
                 self.purging = self.purging.max(Some(mark));
                 Ok(None)
             }
+            Job::Install(mark) => self.install(mark).await.map(|()| Some(Completion::Installed)),
         }
+    }
+
+    async fn install(&mut self, mark: LogPosition) -> Result<(), Fault> {
+        let next = self.store.staged().take().expect("Raft hears only of a store that is staged");
+        assert_eq!(next.applied().index, mark.index, "one store is staged at a time");
+        self.defragmenter.on_replaced(self.store.backend()).await;
+        received::put_in_place(&self.disk, &self.places.paths, mark).await?;
+        self.store.install(next).await;
+        Ok(())
     }
 
     /// Removes a file of the log, or in the end what is too much of the `.snap` files. Jobs go between.
     async fn purge(&mut self) -> Result<Option<Completion>, Fault> {
         let Some(mark) = self.purging else { return Ok(None) };
-        if !wal::purge_one(&self.disk, &self.places.wal, self.places.wals_max, mark).await? {
+        if !wal::purge_one(&self.disk, &self.places.paths.wal_dir, self.places.wals_max, mark).await? {
             self.purging = None;
-            snap::purge(&self.disk, &self.places.snap, self.places.snaps_max).await?;
+            snap::purge(&self.disk, &self.places.paths.snap(), self.places.snaps_max).await?;
         }
         Ok(None)
     }
@@ -183,7 +198,7 @@ impl<B: Backend, D: Disk> Committer<B, D> {
             return Ok(Some(done));
         }
         let mut began = Instant::now();
-        while self.backend.commit(batch).await? == Committed::NoRoom {
+        while self.store.backend().commit(batch).await? == Committed::NoRoom {
             if self.done.send(Completion::StoreFull).await.is_err() {
                 return Ok(None);
             }
@@ -191,8 +206,8 @@ impl<B: Backend, D: Disk> Committer<B, D> {
             began = Instant::now();
         }
         self.stats.commit.observe(began.elapsed());
-        self.defragmenter.on_committed(&self.backend, batch).await?;
-        let size = self.backend.size().await?;
+        self.defragmenter.on_committed(self.store.backend(), batch).await?;
+        let size = self.store.backend().size().await?;
         Ok(Some(Completion::Committed { applied: batch.applied, size }))
     }
 }
@@ -201,12 +216,12 @@ impl<B: Backend, D: Disk> Committer<B, D> {
 impl<B: Backend, D: Disk> Committer<B, D> {
     /// Commits a part of a batch ahead of the rest, or nothing but that part, if such a bug is planted.
     async fn commit_in_parts(&self, batch: &Batch) -> Result<Option<Completion>, Fault> {
-        let Some(first) = first_part(&self.backend, batch)? else { return Ok(None) };
-        self.backend.commit(&first).await?;
+        let Some(first) = first_part(self.store.backend(), batch)? else { return Ok(None) };
+        self.store.backend().commit(&first).await?;
         let is_index = first.operations() == 0;
         let rest = if !is_index { Batch { applied: batch.applied, ..Batch::default() } } else { batch.clone() };
-        self.backend.commit(&rest).await?;
-        let size = self.backend.size().await?;
+        self.store.backend().commit(&rest).await?;
+        let size = self.store.backend().size().await?;
         Ok(Some(Completion::Committed { applied: batch.applied, size }))
     }
 }

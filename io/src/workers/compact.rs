@@ -17,13 +17,9 @@ use crate::stats::add;
 use crate::store::Store;
 use crate::store::backend::Backend;
 use crate::store::buckets::RevisionKey;
-use crate::store::compaction::Due;
+use crate::store::compaction::{Due, READERS_PATIENCE, READERS_PAUSE};
 use crate::store::hash::{HashKeys, Hashed, KeysHash};
 
-/// How long a sweep waits for readers that began before its compaction. Who reads on is told that the revision is compacted.
-const READERS_PATIENCE: Duration = Duration::from_secs(5);
-/// The pause between two looks at those readers.
-const READERS_PAUSE: Duration = Duration::from_millis(10);
 /// Keys looked at, or rows found, per step: the index is locked that long, and for one key to its end.
 const WORK_PER_STEP: usize = 500;
 /// So many steps' worth of rows are taken out of the index at once and put in order. The rows of a key that is written often lie all over the store, and each step would change as many
@@ -80,20 +76,26 @@ impl<B: Backend> Compactor<B> {
     /// Works until the driver is gone, or the machine fails.
     pub async fn run(self) {
         loop {
+            match self.store.unless_replaced(self.sweep_all()).await {
+                // The store that a leader sent has sweeps of its own.
+                None => {}
+                Some(Ended::Stopped) => return,
+                // If the queue is full, another fault is already on its way.
+                Some(Ended::Faulted(fault)) => return drop(self.faults.try_send(fault)),
+            }
+        }
+    }
+
+    async fn sweep_all(&self) -> Ended {
+        loop {
             while let Some(due) = self.store.sweep_due() {
-                match self.sweep(due).await {
-                    Ok(()) => {}
-                    Err(Ended::Stopped) => return,
-                    Err(Ended::Faulted(fault)) => {
-                        // If the queue is full, another fault is already on its way.
-                        let _ = self.faults.try_send(fault);
-                        return;
-                    }
+                if let Err(ended) = self.sweep(due).await {
+                    return ended;
                 }
             }
             tokio::select! {
                 biased;
-                () = self.driver.stopped() => return,
+                () = self.driver.stopped() => return Ended::Stopped,
                 () = self.store.compaction_applied() => {}
             }
         }

@@ -139,6 +139,15 @@ impl<B: Backend> Defragmenter<B> {
         Ok(())
     }
 
+    /// The store is replaced by another one: a copy under way begins again, once the room of this one is given back.
+    pub async fn on_replaced(&mut self, store: &B) {
+        if let Some(UnderWay { copying, asks, .. }) = self.under_way.take() {
+            store.discard(copying.into_copy()).await;
+            self.waiting.extend(asks);
+        }
+        self.release_due = Some(Instant::now());
+    }
+
     /// Keeps a copy equal to what the store has just committed.
     ///
     /// # Errors

@@ -1,8 +1,8 @@
-//! Stores that leaders send: checked, made into a store of ours beside the present one, and put in its place by the next start.
+//! Stores that leaders send: checked, and made into a store of ours beside the present one.
 //!
-//! A received file becomes `member/lmdb.received-<index>-<term>`, whole and durable, before Raft hears of the snapshot. When the log's record of the snapshot is durable, the member
-//! starts again, and boot renames the file into the store (`boot::received`). So an installation is nothing but a recovery: until the record is durable the file is an orphan that
-//! boot throws away, from then on it is the store, whatever crashes in between.
+//! A received file becomes `member/lmdb.received-<index>-<term>`, whole, durable and loaded, before Raft hears of the snapshot. When the log's record of the snapshot is durable, the committer
+//! renames the file into the store, and the member goes on with it (`store::install`). Until the record is durable the file is an orphan that the next start throws away; from then on it is
+//! the store, whatever crashes in between (`boot::received`).
 
 use std::path::{Path, PathBuf};
 
@@ -20,8 +20,8 @@ use crate::peer::SnapshotRefused;
 use crate::snap;
 use crate::snapshots::SnapshotEvent;
 use crate::snapshots::{ReceivedSnapshot, StagedStore};
+use crate::store::Store;
 use crate::store::backend::Backend;
-use crate::store::leases::LeaseSettings;
 use crate::wal;
 
 /// What the driver asks for.
@@ -37,10 +37,9 @@ pub enum Job {
 
 /// The task that makes stores of received files, one at a time. Its calls block.
 pub struct Installer<B: Backend, D: Disk> {
-    store: B,
+    store: Store<B>,
     disk: D,
     places: MemberPaths,
-    rules: LeaseSettings,
     jobs: mpsc::Receiver<Job>,
     staged: mpsc::Sender<SnapshotEvent>,
 }
@@ -48,13 +47,12 @@ pub struct Installer<B: Backend, D: Disk> {
 impl<B: Backend, D: Disk> Installer<B, D> {
     /// An installer beside `store`.
     pub fn new(
-        store: B,
+        store: Store<B>,
         disk: D,
         places: MemberPaths,
-        rules: LeaseSettings,
         (jobs, staged): (mpsc::Receiver<Job>, mpsc::Sender<SnapshotEvent>),
     ) -> Self {
-        Self { store, disk, places, rules, jobs, staged }
+        Self { store, disk, places, jobs, staged }
     }
 
     /// Works until nobody sends files any more.
@@ -77,7 +75,10 @@ impl<B: Backend, D: Disk> Installer<B, D> {
                     }
                 }
                 Job::Drop(path) => self.remove(&path).await,
-                Job::Forget(mark) => self.remove(&received::file(&self.places, mark)).await,
+                Job::Forget(mark) => {
+                    drop(self.store.staged().take());
+                    self.remove(&received::file(&self.places, mark)).await;
+                }
             }
         }
     }
@@ -99,23 +100,30 @@ impl<B: Backend, D: Disk> Installer<B, D> {
     }
 
     async fn stage(&self, received: &ReceivedSnapshot) -> Result<(), Fault> {
-        let copy = self.store.beside().await?;
+        let backend = self.store.backend();
+        let copy = backend.beside().await?;
         match self.fill(&copy, received).await {
-            Ok(()) => self.store.detach(copy, &received::file(&self.places, received.snapshot.mark)).await,
+            Ok(loaded) => {
+                backend.detach(&copy, &received::file(&self.places, received.snapshot.mark)).await?;
+                *self.store.staged() = Some(loaded);
+                Ok(())
+            }
             Err(fault) => {
-                self.store.discard(copy).await;
+                backend.discard(copy).await;
                 Err(fault)
             }
         }
     }
 
     /// Makes `copy` the store that was received, and the `.snap` file that goes with it.
-    async fn fill(&self, copy: &B, received: &ReceivedSnapshot) -> Result<(), Fault> {
+    async fn fill(&self, copy: &B, received: &ReceivedSnapshot) -> Result<Store<B>, Fault> {
         let Snapshot { mark, configuration } = &received.snapshot;
-        let membership = receive(&self.disk, &received.path, copy, self.rules, &received.snapshot).await?;
+        let rules = *self.store.lease_rules();
+        let loaded = receive(&self.disk, &received.path, copy, rules, &received.snapshot).await?;
         // Before the log's record of it, as in etcd: a record without its file would be worse than a file without a record.
         let conf_state = wal::entry::conf_state(configuration);
-        let data = snap::membership::json(&membership).into();
-        snap::save(&self.disk, &self.places.snap(), &snap::Snapshot { mark: *mark, conf_state, data }).await
+        let data = snap::membership::json(&loaded.membership()).into();
+        snap::save(&self.disk, &self.places.snap(), &snap::Snapshot { mark: *mark, conf_state, data }).await?;
+        Ok(loaded)
     }
 }

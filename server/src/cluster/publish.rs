@@ -40,7 +40,14 @@ pub async fn publish<B: Backend>(member: &ServerContext<B>, client_urls: &[Strin
         member_id: member.identity().member.0,
         member_attributes: Some(attributes),
     };
-    until_applied(member, Field::ClusterMemberAttrSet, &set).await;
+    loop {
+        tokio::select! {
+            biased;
+            () = until_applied(member, Field::ClusterMemberAttrSet, &set) => return,
+            // Its entry may be in that store, and then is never applied here.
+            () = member.store().next_installed() => {}
+        }
+    }
 }
 
 /// Keeps the cluster's version at what its oldest member speaks, while this member leads: at once where there is nobody to ask, otherwise every few seconds, as etcd does.

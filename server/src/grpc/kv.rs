@@ -44,10 +44,6 @@ impl<B: Backend> KvService<B> {
         Self { member }
     }
 
-    async fn barrier(&self, caller: &Caller, serializable: bool) -> Result<(), Status> {
-        if serializable { Ok(()) } else { self.member.read_barrier(caller).await }
-    }
-
     /// Takes a request through the log and picks the reply, with what keeps the rows that it names.
     async fn apply(
         &self,
@@ -94,7 +90,7 @@ impl<B: Backend> KvService<B> {
         let (reply, _pin) = if checked.is_read_only() {
             self.member.admit(caller, Action::ReadTxn(&checked)).await?;
             let asked = Instant::now();
-            self.barrier(caller, checked.is_serializable()).await?;
+            let _pin = self.member.until_readable(caller, checked.is_serializable()).await?;
             let began = Instant::now();
             let read = self.read_only(caller, checked).await;
             self.member.counters().read_txns.observe(read.is_ok(), began.elapsed());
@@ -180,7 +176,7 @@ impl<B: Backend> Kv for KvService<B> {
         let request = request::range(request.into_inner());
         validate::range_stream(&request).map_err(refuse)?;
         self.member.admit(&caller, Action::Range(&request)).await?;
-        self.barrier(&caller, request.serializable).await?;
+        let _pin = self.member.until_readable(&caller, request.serializable).await?;
         let permit = self.member.permit(&caller, Action::Range(&request)).await?;
         let view = self.member.store().view();
         let read = StreamRead::new(&request, &ReadPoint::now(&view)).map_err(refuse)?;

@@ -75,16 +75,6 @@ impl PeerCounters {
         members.iter().map(|(member, talk)| (*member, Arc::clone(talk))).collect()
     }
 
-    /// A life of the member is over, and with it whatever was open or on its way.
-    pub(crate) fn on_life_ended(&self) {
-        for (_, talk) in self.all() {
-            talk.deactivated.store(talk.activated.load(Ordering::Relaxed), Ordering::Relaxed);
-            for copies in [&talk.shipped, &talk.received] {
-                add(&copies.failed, copies.under_way());
-            }
-        }
-    }
-
     /// A sign of life arrived.
     pub(crate) fn on_heartbeat(&self) {
         add(&self.heartbeats, HEARTBEAT_BYTES);

@@ -24,7 +24,7 @@ pub(super) const LEASE: Duration = Duration::from_secs(1);
 /// For what was gathered for a member that is removed.
 pub(super) const LAST_FLUSH: Duration = Duration::from_secs(1);
 
-/// They hold for every connection of the process, in all lives of its member.
+/// They hold for every connection of the process.
 static CONFIGURED: OnceLock<PeerTimeouts> = OnceLock::new();
 
 /// Takes what the flags say, before the first connection.

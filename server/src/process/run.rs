@@ -1,4 +1,4 @@
-//! The lives of a member in a process of its own: bind, boot, and what the library's [`live`] needs around it: threads, sockets, signals.
+//! The life of a member in a process of its own: bind, boot, and what the library's [`live`] needs around it: threads, sockets, signals.
 //!
 //! Ports are bound before the data directory is touched, and clients are served only after the member has published itself: `ready to serve
 //! client requests` and the service manager's readiness mean exactly that.
@@ -15,7 +15,7 @@ use detcd_core::raft;
 use detcd_io::boot::execute::{BootError, Booted, Start, boot};
 use detcd_io::boot::inspect::inspect;
 use detcd_io::boot::machine::{Machine, go_arch};
-use detcd_io::boot::options::{Recovery, StartOptions, cluster_of_one};
+use detcd_io::boot::options::{StartOptions, cluster_of_one};
 use detcd_io::boot::plan::{Plan, Planned, StartWarning, plan};
 use detcd_io::boot::refusal::StartRefusal;
 use detcd_io::boot::start_counters::{self, StartCounters};
@@ -91,38 +91,20 @@ impl Counters {
     }
 }
 
-/// What all lives of a process share.
+/// What a member has of its process.
 #[derive(Clone, Copy)]
 struct Shared<'a> {
     told: &'a Told,
     info: &'a ProcessInfo,
     manager: &'a ServiceManager,
-    /// A snapshot that is received ends the life that has counted it.
-    peers: &'a Arc<PeerCounters>,
 }
 
-/// Runs a member until a signal or a failure ends it: one life, or several if leaders send their store.
+/// Runs a member until a signal or a failure ends it.
 pub(crate) fn run(config: &Config, told: &Told, info: &ProcessInfo) -> Result<Ended<c_int>, Failure> {
     descriptors::raise_limit();
     times::configure(config.raft.timeouts);
-    let shared =
-        Shared { told, info, manager: &ServiceManager::find().map_err(Failure::Process)?, peers: &Arc::default() };
-    let mut config = config.clone();
-    loop {
-        match (run_once(&config, shared)?, told.by()) {
-            (Ended::Installing, None) => tracing::info!("starting again"),
-            (Ended::Installing, Some(signal)) => return Ok(Ended::Signal(signal)),
-            (ended, _) => return Ok(ended),
-        }
-        // Those who sent the store have come since: they are not to be given up.
-        config.asked.recovery = Recovery::Ordinary;
-        // What the leader has sent is compared with what it has, if anybody compares.
-        config.features.compares_at_start = false;
-    }
-}
-
-fn run_once(config: &Config, shared: Shared<'_>) -> Result<Ended<c_int>, Failure> {
-    let Shared { told, info, manager, peers } = shared;
+    let manager = &ServiceManager::find().map_err(Failure::Process)?;
+    let shared = Shared { told, info, manager };
     let began = Instant::now();
     let runtime = Workers::start().map_err(Failure::Process)?;
     let mut counters = Counters::load(config);
@@ -156,7 +138,6 @@ fn run_once(config: &Config, shared: Shared<'_>) -> Result<Ended<c_int>, Failure
     let (ended, threads) = runtime.block_on(live_on(config, shared, booted, ports, (counters, began)))?;
     // With the services go the last who could ask for a copy, and with the copier the last who has the store open.
     drop(runtime);
-    peers.on_life_ended();
     for thread in threads {
         let _ = thread.join();
     }
@@ -282,7 +263,7 @@ async fn live_on(
     (counters, began): (Counters, Instant),
 ) -> Result<(Ended<c_int>, Vec<JoinHandle<()>>), Failure> {
     let Ports { clients, monitors, peers, starting, closing_peers, places, dialer } = ports;
-    let (network, receiver, line) = network(config, &booted, &dialer, Arc::clone(shared.peers));
+    let (network, receiver, line) = network(config, &booted, &dialer);
     let surroundings = Surroundings {
         entropy: entropy()?,
         wall_millis: wall_millis(),
@@ -444,7 +425,6 @@ fn network(
     config: &Config,
     booted: &Booted<RealDisk, Lmdb>,
     dialer: &Dialer,
-    counts: Arc<PeerCounters>,
 ) -> (Network, SnapshotReceiver<RealDisk>, Peers) {
     let (inbox, arrivals) = inbox();
     let directory = Directory::new(booted.metadata.cluster, booted.metadata.member);
@@ -452,6 +432,7 @@ fn network(
     let store = booted.store.clone();
     let members: Membership = Arc::new(move || membership::json(&store.membership()).into());
     let urls: Vec<String> = config.urls.advertise_peer.iter().map(ToString::to_string).collect();
+    let counts = Arc::new(PeerCounters::default());
     let network = Network::new(directory.clone(), inbox, receiver_handle, members, (&urls, dialer.clone()), counts);
     let first = booted.others.iter().map(|other| Peer { id: other.id, urls: other.peer_urls.clone() }).collect();
     let peers = Peers { transport: Arc::new(network.clone()), arrivals, directory, first };

@@ -86,11 +86,6 @@ impl Told {
         Living(self)
     }
 
-    /// The signal that the process was told to end by.
-    pub(crate) fn by(&self) -> Option<c_int> {
-        *self.by.borrow()
-    }
-
     /// Waits until it is told.
     pub(crate) async fn ending(&self) -> c_int {
         let told = self.by.clone().wait_for(Option::is_some).await.ok().and_then(|by| *by);

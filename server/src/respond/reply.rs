@@ -16,6 +16,7 @@ use detcd_io::mutants::mutated;
 use detcd_io::stats::{add, slow};
 use detcd_io::store::ReadView;
 use detcd_io::store::backend::Backend;
+use detcd_io::store::compaction::Pin;
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::mvccpb;
 use tonic::{Response, Status};
@@ -187,14 +188,20 @@ impl<B: Backend> ServerContext<B> {
         answered
     }
 
+    /// Waits until a read may begin: for the log, or, if it is serializable, only for a store that is being installed.
+    pub(crate) async fn until_readable(&self, caller: &Caller, is_serializable: bool) -> Result<Option<Pin>, Status> {
+        if is_serializable {
+            return Ok(Some(self.store().pin_installed().await));
+        }
+        self.read_barrier(caller).await.map(|()| None)
+    }
+
     async fn range_uncounted(
         &self,
         caller: &Caller,
         request: &RangeRequest,
     ) -> Result<(RangeReply, ReplyBuilder<'_, B>), Status> {
-        if !request.serializable {
-            self.read_barrier(caller).await?;
-        }
+        let _pin = self.until_readable(caller, request.serializable).await?;
         let permit = self.permit(caller, Action::Range(request)).await?;
         caller.enter(Phase::Store);
         let began = Instant::now();

@@ -80,8 +80,12 @@ impl Backend for FullStore {
         self.memory.replace(copy.memory).await
     }
 
-    async fn detach(&self, copy: Self, to: &Path) -> Result<(), Fault> {
-        self.memory.detach(copy.memory, to).await
+    fn switch_to(&self, copy: Self) {
+        self.memory.switch_to(copy.memory);
+    }
+
+    async fn detach(&self, copy: &Self, to: &Path) -> Result<(), Fault> {
+        self.memory.detach(&copy.memory, to).await
     }
 
     async fn discard(&self, _: Self) {}

@@ -320,11 +320,7 @@ async fn a_store_from_a_leader_brings_its_alarms() {
     cluster.nodes[0].maintenance().alarm(raise).await.unwrap();
     cluster.add(0, false).await;
     cluster.nodes[1].serves().await;
-    assert!(
-        cluster.nodes[1].home.log().contains("starting again on the store that a leader sent"),
-        "{}",
-        cluster.logs()
-    );
+    cluster.nodes[1].home.logs("applied snapshot").await;
     let errors = cluster.nodes[1].status().await.unwrap().errors;
     assert!(errors.iter().any(|error| error.contains("alarm:NOSPACE")), "{errors:?}");
     let put = pb::PutRequest { key: "k".into(), ..Default::default() };

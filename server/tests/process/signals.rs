@@ -137,9 +137,8 @@ async fn a_start_may_be_ended_at_any_moment() {
     }
 }
 
-/// A leader sends its store; the member that takes it starts again inside its process.
 #[tokio::test]
-async fn a_member_that_starts_again_on_a_leaders_store_is_ended_by_a_signal() {
+async fn a_member_that_takes_a_leaders_store_is_ended_by_a_signal() {
     let flags = ["--snapshot-count=20", "--snapshot-catchup-entries=5"];
     let mut cluster = Cluster::of_with(3, &flags).await;
     let leader = cluster.leader().await;
@@ -150,7 +149,7 @@ async fn a_member_that_starts_again_on_a_leaders_store_is_ended_by_a_signal() {
     }
     cluster.nodes[away].spawn();
     let node = &mut cluster.nodes[away];
-    wait_until("it gets no store", &node.home, || node.home.log().contains("\"starting again\""));
+    wait_until("it gets no store", &node.home, || node.home.log().contains("applying snapshot"));
     node.signal(Signal::SIGTERM);
     assert_eq!(node.ended().signal(), Some(Signal::SIGTERM as i32), "{}", node.home.log());
     node.start().await;

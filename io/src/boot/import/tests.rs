@@ -82,8 +82,12 @@ impl Backend for Losing {
         self.0.replace(copy.0).await
     }
 
-    async fn detach(&self, copy: Self, to: &Path) -> Result<(), Fault> {
-        self.0.detach(copy.0, to).await
+    fn switch_to(&self, copy: Self) {
+        self.0.switch_to(copy.0);
+    }
+
+    async fn detach(&self, copy: &Self, to: &Path) -> Result<(), Fault> {
+        self.0.detach(&copy.0, to).await
     }
 
     async fn discard(&self, copy: Self) {
@@ -118,7 +122,8 @@ fn an_import_that_loses_something_is_refused() {
 fn a_store_that_was_sent_is_what_its_sender_says_or_is_refused() {
     let disk = disk();
     let told = |loss: Loss, snapshot: &Snapshot| {
-        let taken = ready(receive(&disk, Path::new(DATABASE), &Losing::new(loss), what_is_asked(0).leases, snapshot));
+        let taken = ready(receive(&disk, Path::new(DATABASE), &Losing::new(loss), what_is_asked(0).leases, snapshot))
+            .map(|store| store.membership());
         taken.map_err(|fault| match fault {
             Fault::Unfit { cause, .. } => cause,
             fault => panic!("{fault}"),

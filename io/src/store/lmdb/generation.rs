@@ -1,4 +1,4 @@
-//! One LMDB environment: a file, its map, its tables. The store moves from one to the next when it is defragmented; whoever still reads the old one keeps it.
+//! One LMDB environment: a file, its map, its tables. The store moves from one to the next when it is defragmented, or a leader sends another; whoever still reads the old one keeps it.
 
 use std::fs;
 use std::io::ErrorKind;

@@ -12,6 +12,7 @@ mod leases;
 mod load;
 mod removal;
 mod slow;
+mod snapshot;
 mod tenants;
 mod wiped;
 

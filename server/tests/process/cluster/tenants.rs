@@ -5,8 +5,10 @@ use std::time::{Duration, Instant};
 use detcd_io::entropy::Entropy;
 use detcd_proto::etcdserverpb as pb;
 use futures_util::future::join_all;
+use nix::sys::signal::Signal;
 use pb::request_op::Request::{self, RequestDeleteRange, RequestPut};
 
+use super::snapshot::leave_behind;
 use super::{Cluster, Node};
 
 const PREFIXES: [&str; 3] = ["", "a/", "a/1"];
@@ -62,7 +64,7 @@ async fn usage_follows_writes_large_deletes_and_restarts() {
         txn(node, [put(98, 9), delete_from(97), put(99, dice.draw(0, 50))]).await.unwrap();
     }
     assert_counted(&cluster.nodes[follower]).await;
-    cluster.nodes[follower].signal(nix::sys::signal::Signal::SIGTERM);
+    cluster.nodes[follower].signal(Signal::SIGTERM);
     cluster.nodes[follower].ended();
     txn(&cluster.nodes[leader], [delete_from(15)]).await.unwrap();
     cluster.nodes[follower].start().await;
@@ -90,4 +92,26 @@ async fn the_room_of_a_large_delete_can_be_used_at_once() {
     txn(node, [delete_from(59)]).await.unwrap();
     txn(node, thousand(59)).await.unwrap();
     txn(node, [put(1, 1)]).await.unwrap_err();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn quotas_and_usage_come_with_a_leaders_store() {
+    let cluster = Cluster::of_with(3, &["--snapshot-catchup-entries=5"]).await;
+    let away = cluster.follower().await;
+    let (node, other) = (&cluster.nodes[away], &cluster.nodes[(away + 1) % 3]);
+    for prefix in ["", "a/", "gone/"] {
+        node.put(&format!("/_detcd/quota/{prefix}"), "{}").await;
+    }
+    node.put("a/1", "early").await;
+    leave_behind(&cluster, away).await;
+    other.put("/_detcd/quota/a/1", "{}").await;
+    txn(other, (0..20).map(|at| put(at, at))).await.unwrap();
+    for key in ["k", "/_detcd/quota/gone/"] {
+        other.kv().delete_range(pb::DeleteRangeRequest { key: key.into(), ..Default::default() }).await.unwrap();
+    }
+    node.signal(Signal::SIGCONT);
+    cluster.agree().await;
+    assert_counted(node).await;
+    node.home.logs("applied snapshot").await;
+    assert!(!node.home.get(node.home.client_port, "/metrics").contains("prefix=\"gone/\""));
 }

@@ -33,7 +33,7 @@ async fn many_writes(clients: &[KvClient<Channel>]) {
 async fn a_wiped_member_comes_back_by_log_and_by_snapshot_but_never_founds_again() {
     let mut cluster = Cluster::of(3).await;
     let load = Load::start(&cluster, 0);
-    let installed = "starting again on the store that a leader sent";
+    let installed = "applied snapshot";
     for by_snapshot in [false, true] {
         if by_snapshot {
             many_writes(&cluster.nodes.iter().map(Node::kv).collect::<Vec<_>>()).await;
@@ -58,6 +58,9 @@ async fn a_wiped_member_comes_back_by_log_and_by_snapshot_but_never_founds_again
         assert_ne!(new, id);
         cluster.nodes[lost].serves().await;
         assert_eq!(cluster.nodes[lost].id().await, new);
+        if by_snapshot {
+            cluster.nodes[lost].home.logs(installed).await;
+        }
         assert_eq!(cluster.nodes[lost].home.log().contains(installed), by_snapshot, "{}", cluster.logs());
         load.progress(30).await;
     }

@@ -267,11 +267,7 @@ func (p *play) fill(ctx context.Context, by *ensemble.Member, count int) error {
 
 // sentSnapshot makes sure that a member got its store from another one, as its log tells.
 func sentSnapshot(_ context.Context, member *ensemble.Member) error {
-	line := "applied snapshot"
-	if member.Kind == ensemble.Detcd {
-		line = "starting again on the store that a leader sent"
-	}
-	if !strings.Contains(member.Log(), line) {
+	if !strings.Contains(member.Log(), "applied snapshot") {
 		return fmt.Errorf("%s joined without a snapshot\n%s", member.Name, member.Tail())
 	}
 	return nil

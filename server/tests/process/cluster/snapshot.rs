@@ -1,0 +1,119 @@
+//! A member that takes a leader's store serves on: its clients notice a pause, and nothing else.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use detcd_proto::etcdserverpb as pb;
+use nix::sys::signal::Signal;
+use pb::watch_request::RequestUnion;
+use tokio::task::JoinHandle;
+use tokio_stream::StreamExt as _;
+use tonic::Streaming;
+
+use super::{Cluster, Node, PATIENCE};
+
+/// More than a leader sends to a member that does not answer.
+const MISSED: i64 = 700;
+
+async fn watch(node: &Node) -> Streaming<pb::WatchResponse> {
+    let create = pb::WatchCreateRequest { key: "k".into(), prev_kv: true, ..Default::default() };
+    let asked = tokio_stream::iter([pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }]);
+    let mut client = pb::watch_client::WatchClient::new(node.channel.clone());
+    let mut stream = client.watch(asked.chain(tokio_stream::pending())).await.unwrap().into_inner();
+    assert!(next(&mut stream).await.created);
+    stream
+}
+
+async fn next(stream: &mut Streaming<pb::WatchResponse>) -> pb::WatchResponse {
+    let answer = tokio::time::timeout(PATIENCE, stream.message()).await.expect("an answer in time");
+    answer.expect("the stream goes on").expect("and does not end")
+}
+
+/// Reads the member's own state until it is told to stop. Every read works, and none goes back.
+async fn read_on(node: &Node, is_over: Arc<AtomicBool>) -> JoinHandle<()> {
+    // A connection that waits as long as its member is paused.
+    let address = format!("http://127.0.0.1:{}", node.home.client_port);
+    let (mut client, mut seen) = (pb::kv_client::KvClient::connect(address).await.unwrap(), 0);
+    tokio::spawn(async move {
+        while !is_over.load(Ordering::Relaxed) {
+            let range = pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
+            let revision = client.range(range).await.expect("a read").into_inner().header.unwrap().revision;
+            assert!(std::mem::replace(&mut seen, revision) <= revision);
+        }
+    })
+}
+
+/// Writes until the others have forgotten what a paused member needs, and answers the last revision.
+pub(super) async fn leave_behind(cluster: &Cluster, away: usize) -> i64 {
+    cluster.nodes[away].pause();
+    let mut revision = 0;
+    for number in 0..MISSED {
+        revision = cluster.nodes[(away + 1) % 3].put("k", &number.to_string()).await;
+    }
+    revision
+}
+
+/// A follower with a watcher and a reader.
+struct Served {
+    cluster: Cluster,
+    away: usize,
+    stream: Streaming<pb::WatchResponse>,
+    is_over: Arc<AtomicBool>,
+    reading: JoinHandle<()>,
+}
+
+impl Served {
+    /// Also answers the revision after which the watcher begins.
+    async fn start() -> (Self, i64) {
+        let cluster = Cluster::of_with(3, &["--snapshot-count=20", "--snapshot-catchup-entries=5"]).await;
+        let away = cluster.follower().await;
+        let revision = cluster.nodes[away].put("k", "first").await;
+        let (stream, is_over) = (watch(&cluster.nodes[away]).await, Arc::new(AtomicBool::new(false)));
+        let reading = read_on(&cluster.nodes[away], Arc::clone(&is_over)).await;
+        (Self { cluster, away, stream, is_over, reading }, revision)
+    }
+
+    /// It took a store, no read has failed, and what it commits now is in the file that its next start opens.
+    async fn finish(self) {
+        let Self { mut cluster, away, is_over, reading, .. } = self;
+        let written = cluster.nodes[away].put("k", "last").await;
+        is_over.store(true, Ordering::Relaxed);
+        reading.await.unwrap();
+        cluster.nodes[away].home.logs("applied snapshot").await;
+        cluster.nodes[away].kill();
+        cluster.nodes[away].start().await;
+        assert!(written <= cluster.agree().await);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watcher_gets_what_its_member_missed_out_of_a_leaders_store() {
+    let (mut served, mut told) = Served::start().await;
+    let last = leave_behind(&served.cluster, served.away).await;
+    served.cluster.nodes[served.away].signal(Signal::SIGCONT);
+    while told < last {
+        for event in next(&mut served.stream).await.events {
+            assert_eq!((event.prev_kv.unwrap().mod_revision, event.kv.unwrap().mod_revision), (told, told + 1));
+            told += 1;
+        }
+    }
+    served.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watcher_is_told_that_a_leaders_store_is_compacted() {
+    let (mut served, _) = Served::start().await;
+    let (node, other) = (&served.cluster.nodes[served.away], &served.cluster.nodes[(served.away + 1) % 3]);
+    let last = leave_behind(&served.cluster, served.away).await;
+    other.kv().compact(pb::CompactionRequest { revision: last, physical: true }).await.unwrap();
+    node.signal(Signal::SIGCONT);
+    let ended = loop {
+        let answer = next(&mut served.stream).await;
+        if answer.events.is_empty() {
+            break answer;
+        }
+    };
+    assert_eq!((ended.canceled, ended.compact_revision), (true, last));
+    node.maintenance().defragment(pb::DefragmentRequest {}).await.unwrap();
+    served.finish().await;
+}
