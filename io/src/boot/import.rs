@@ -16,7 +16,7 @@ use detcd_core::ids::Index;
 use detcd_core::raft::snapshot::Snapshot;
 use detcd_core::raft::{Configuration, LogPosition};
 
-use self::source::{Digest, Source};
+use self::source::{Digest, Digesting, Source};
 use super::execute::{BootError, Start};
 use super::inspect::{MARKER, MemberPaths};
 use super::plan::Import;
@@ -126,7 +126,7 @@ async fn copy<F: crate::disk::File, B: Backend>(
     backend: &B,
     staged: &Path,
 ) -> Result<Digest, Fault> {
-    let (mut digest, mut chunk, mut bytes) = (Digest::default(), Vec::new(), 0);
+    let (mut digest, mut chunk, mut bytes) = (Digesting::new(), Vec::new(), 0);
     for bucket in Bucket::ALL {
         let mut rows = source.rows(bucket);
         while let Some((key, value)) = rows.next().await? {
@@ -141,7 +141,7 @@ async fn copy<F: crate::disk::File, B: Backend>(
         }
     }
     load(backend, &chunk, staged).await?;
-    Ok(digest)
+    Ok(digest.finish())
 }
 
 async fn load<B: Backend>(backend: &B, rows: &[RawRow], staged: &Path) -> Result<(), Fault> {
@@ -152,7 +152,7 @@ async fn load<B: Backend>(backend: &B, rows: &[RawRow], staged: &Path) -> Result
 }
 
 fn digest_of<B: Backend>(backend: &B) -> Result<Digest, Fault> {
-    let mut digest = Digest::default();
+    let mut digest = Digesting::new();
     for bucket in Bucket::ALL {
         let all = Slice { bucket, start: std::ops::Bound::Unbounded, end: std::ops::Bound::Unbounded };
         backend.scan(all, &mut |key, value| {
@@ -160,7 +160,7 @@ fn digest_of<B: Backend>(backend: &B) -> Result<Digest, Fault> {
             Visit::More
         })?;
     }
-    Ok(digest)
+    Ok(digest.finish())
 }
 
 /// Fills an empty store from a file that a leader sent, which must stand where the leader said, with the members it said. Answers it loaded.

@@ -4,19 +4,19 @@
 const GATHERED: usize = 24 * 1024;
 
 /// A CRC-32C on its way. Short pieces are gathered: over many bytes at a time it is several times as fast as over a few.
-pub(super) struct Crc32c {
+pub(crate) struct Crc32c {
     crc: u32,
     gathered: Vec<u8>,
 }
 
 impl Crc32c {
     /// That of `piece`.
-    pub(super) fn of(piece: &[u8]) -> Self {
+    pub(crate) fn of(piece: &[u8]) -> Self {
         Self { crc: crc32c::crc32c(piece), gathered: Vec::new() }
     }
 
     /// Goes on with `piece`.
-    pub(super) fn add(&mut self, piece: &[u8]) {
+    pub(crate) fn add(&mut self, piece: &[u8]) {
         if GATHERED < self.gathered.len() + piece.len() {
             self.take_gathered();
         }
@@ -28,7 +28,7 @@ impl Crc32c {
     }
 
     /// The checksum of all pieces so far.
-    pub(super) fn crc(&mut self) -> u32 {
+    pub(crate) fn crc(&mut self) -> u32 {
         self.take_gathered();
         self.crc
     }

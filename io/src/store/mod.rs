@@ -11,7 +11,7 @@ pub mod backend;
 pub mod batch;
 pub mod buckets;
 pub mod compaction;
-mod crc;
+pub(crate) mod crc;
 pub mod export;
 pub mod hash;
 pub mod history;

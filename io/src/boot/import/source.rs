@@ -15,6 +15,7 @@ use crate::disk::{Access, Disk, File};
 use crate::fault::Fault;
 use crate::store::batch::Applied;
 use crate::store::buckets::{self, Bucket, RevisionKey};
+use crate::store::crc::Crc32c;
 use crate::store::layout_of;
 
 /// Rows of the tables `meta`, `cluster` and `members`; etcd has a handful.
@@ -45,20 +46,37 @@ pub(super) enum Rows<'a, F> {
 }
 
 /// What was in a set of rows: two of them with one digest are the same.
-#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) struct Digest {
     rows: u64,
     bytes: u64,
     crc: u32,
 }
 
-impl Digest {
+/// A digest on its way.
+pub(super) struct Digesting {
+    rows: u64,
+    bytes: u64,
+    crc: Crc32c,
+}
+
+impl Digesting {
+    pub(super) fn new() -> Self {
+        Self { rows: 0, bytes: 0, crc: Crc32c::of(&[]) }
+    }
+
     pub(super) fn add(&mut self, bucket: Bucket, key: &[u8], value: &[u8]) {
         self.rows += 1;
         self.bytes += (key.len() + value.len()) as u64;
-        self.crc = [bucket.name().as_bytes(), key, value].into_iter().fold(self.crc, crc32c::crc32c_append);
+        [bucket.name().as_bytes(), key, value].into_iter().for_each(|piece| self.crc.add(piece));
     }
 
+    pub(super) fn finish(mut self) -> Digest {
+        Digest { rows: self.rows, bytes: self.bytes, crc: self.crc.crc() }
+    }
+}
+
+impl Digest {
     pub(super) const fn rows(&self) -> u64 {
         self.rows
     }
