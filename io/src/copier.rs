@@ -3,11 +3,15 @@
 //!
 //! One copy is made at a time, in chunks with rests between, each synced, so that little of it is ever in the system's memory for a sync of the log to wait for. What was made is read between the
 //! chunks. It owns a thread in production because its calls block.
+//!
+//! A member gets a *stream* instead, which needs no disk and no rests. That does hold a read transaction, but only for a time that follows from its size: then it is given up, and the next
+//! copy for a member is a file.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use detcd_core::ids::Index;
@@ -24,8 +28,13 @@ use crate::limits;
 use crate::mutants::mutated;
 use crate::store::backend::{Backend, Frozen};
 use crate::store::export::Export;
+use crate::store::export_stream::ExportStream;
 use crate::store::online_copy::{Chunk, CopyPause};
 use crate::store::snapshot_metadata::read_metadata;
+
+/// How long a stream may hold the store, besides the time that its bytes take at the least rate.
+const STREAM_PATIENCE: Duration = Duration::from_secs(10);
+const STREAM_BYTES_PER_SECOND_LEAST: u64 = 10 << 20;
 
 /// Why there is no copy, or no more of it.
 #[derive(Debug, thiserror::Error)]
@@ -36,6 +45,9 @@ pub enum CopyError {
     /// Too many wait for theirs.
     #[error("too many copies are asked for")]
     TooMany,
+    /// A stream was not read in time.
+    #[error("the copy was read too slowly; the next one is made on the disk first")]
+    TooSlow,
     /// The disk refused it, or the store cannot be read.
     #[error(transparent)]
     Failed(#[from] Fault),
@@ -43,10 +55,17 @@ pub enum CopyError {
 
 type MadeAnswer = oneshot::Sender<Result<Slot, CopyError>>;
 
+/// How a copy is kept.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum Form {
+    File,
+    Stream,
+}
+
 #[derive(Debug)]
 enum Ask {
-    Make { answer: MadeAnswer },
-    Read { id: u64, offset: u64, bytes: usize, answer: oneshot::Sender<Result<Bytes, Fault>> },
+    Make { form: Form, answer: MadeAnswer },
+    Read { id: u64, offset: u64, bytes: usize, answer: oneshot::Sender<Result<Bytes, CopyError>> },
 }
 
 /// The way to the copier. Clones share it.
@@ -81,21 +100,54 @@ pub struct Copier<B: Backend, D: Disk> {
     chunk: Chunk,
     asks: mpsc::Receiver<Ask>,
     ended: (mpsc::Sender<u64>, mpsc::Receiver<u64>),
-    files: Files<D::File>,
+    copies: Copies<B::Frozen, D::File>,
     making: Option<Making<B::Frozen, D::File>>,
-    waiting: VecDeque<MadeAnswer>,
-    copies: u64,
+    waiting: VecDeque<(Form, MadeAnswer)>,
+    /// The number of the newest copy.
+    newest: u64,
     writing: Writing,
 }
 
-/// The files of copies that were made.
-struct Files<F> {
-    made: BTreeMap<u64, F>,
-    /// Those that nobody needs any more, and when the next piece of the first one is given back.
+/// The copies that were made.
+struct Copies<R, F> {
+    made: BTreeMap<u64, Made<R, F>>,
+    /// Files that nobody needs any more, and when the next piece of the first one is given back.
     leaving: VecDeque<(Instant, Shrinking<F>)>,
+    /// Whether the last stream was read too slowly.
+    was_too_slow: bool,
 }
 
-impl<F: File> Files<F> {
+/// One of them.
+enum Made<R, F> {
+    File(F),
+    /// With the time at which it is given up.
+    Stream(Box<ExportStream<R>>, Instant),
+    GivenUp,
+}
+
+impl<R: Frozen, F: File> Made<R, F> {
+    async fn read(
+        &mut self,
+        offset: u64,
+        bytes: usize,
+        (chunk, directory): (Chunk, &Path),
+    ) -> Result<Bytes, CopyError> {
+        match self {
+            Self::File(file) => Ok(read(file, offset, bytes).await.map_err(Fault::disk("read", directory))?),
+            Self::Stream(stream, _) => Ok(stream.read(offset, bytes, chunk)?),
+            Self::GivenUp => Err(CopyError::TooSlow),
+        }
+    }
+
+    fn held_until(&self) -> Option<Instant> {
+        match self {
+            Self::Stream(stream, until) => stream.is_reading().then_some(*until),
+            Self::File(_) | Self::GivenUp => None,
+        }
+    }
+}
+
+impl<R: Frozen, F: File> Copies<R, F> {
     fn count(&self) -> usize {
         self.made.len() + self.leaving.len()
     }
@@ -105,8 +157,18 @@ impl<F: File> Files<F> {
     }
 
     async fn on_ended(&mut self, id: u64) {
-        if let Some(file) = self.made.remove(&id) {
+        if let Some(Made::File(file)) = self.made.remove(&id) {
             self.leave(file).await;
+        }
+    }
+
+    fn held_until(&self) -> Option<Instant> {
+        self.made.values().filter_map(Made::held_until).min()
+    }
+
+    fn give_up_overdue(&mut self, now: Instant) {
+        for made in self.made.values_mut().filter(|made| made.held_until().is_some_and(|until| until <= now)) {
+            (*made, self.was_too_slow) = (Made::GivenUp, true);
         }
     }
 
@@ -154,8 +216,8 @@ struct Making<R, F> {
     frozen: R,
     snapshot: Snapshot,
     export: Export,
-    file: F,
-    path: PathBuf,
+    /// None for a stream, which is only measured.
+    file: Option<(F, PathBuf)>,
     due: Instant,
     answer: MadeAnswer,
 }
@@ -176,10 +238,10 @@ pub fn copier<B: Backend, D: Disk>(
         chunk,
         asks: asked,
         ended: mpsc::channel(limits::COPIES_MAX),
-        files: Files { made: BTreeMap::new(), leaving: VecDeque::new() },
+        copies: Copies { made: BTreeMap::new(), leaving: VecDeque::new(), was_too_slow: false },
         making: None,
         waiting: VecDeque::new(),
-        copies: 0,
+        newest: 0,
         writing: Writing { applied: gauges.applied(), since: Instant::now(), gauges },
     };
     (copier, CopierHandle { asks })
@@ -191,8 +253,20 @@ impl CopierHandle {
     /// # Errors
     /// There is no room, or the member is stopping.
     pub async fn make(&self) -> Result<StoreCopy, CopyError> {
+        self.make_as(Form::File).await
+    }
+
+    /// The same for another member, which reads it once, in order, and at once.
+    ///
+    /// # Errors
+    /// As [`Self::make`].
+    pub async fn stream(&self) -> Result<StoreCopy, CopyError> {
+        self.make_as(Form::Stream).await
+    }
+
+    async fn make_as(&self, form: Form) -> Result<StoreCopy, CopyError> {
         let (answer, made) = oneshot::channel();
-        self.asks.send(Ask::Make { answer }).await.map_err(|_| CopyError::Stopping)?;
+        self.asks.send(Ask::Make { form, answer }).await.map_err(|_| CopyError::Stopping)?;
         let slot = made.await.map_err(|_| CopyError::Stopping)??;
         Ok(StoreCopy { asks: self.asks.clone(), slot })
     }
@@ -211,7 +285,7 @@ impl StoreCopy {
         &self.slot.snapshot
     }
 
-    /// So many bytes from `offset` on, or as many as there are.
+    /// So many bytes from `offset` on, or as many as there are. A stream may give fewer.
     ///
     /// # Errors
     /// The disk failed, or the member is stopping.
@@ -219,7 +293,7 @@ impl StoreCopy {
         let (answer, read) = oneshot::channel();
         let ask = Ask::Read { id: self.slot.id, offset, bytes, answer };
         self.asks.send(ask).await.map_err(|_| CopyError::Stopping)?;
-        Ok(read.await.map_err(|_| CopyError::Stopping)??)
+        read.await.map_err(|_| CopyError::Stopping)?
     }
 }
 
@@ -236,70 +310,73 @@ impl<B: Backend, D: Disk> Copier<B, D> {
         loop {
             tokio::select! {
                 biased;
-                Some(id) = self.ended.1.recv() => self.files.on_ended(id).await,
+                Some(id) = self.ended.1.recv() => self.copies.on_ended(id).await,
+                () = due(self.copies.held_until()) => self.copies.give_up_overdue(Instant::now()),
                 ask = self.asks.recv() => match ask {
-                    Some(Ask::Make { answer }) => self.on_make(answer),
+                    Some(Ask::Make { form, answer }) => self.on_make(form, answer),
                     Some(Ask::Read { id, offset, bytes, answer }) => {
                         // Whoever gave up a reading and dropped the copy waits for no answer.
-                        let Some(file) = self.files.made.get(&id) else { continue };
-                        let read = read(file, offset, bytes).await.map_err(Fault::disk("read", &self.directory));
-                        let _ = answer.send(read);
+                        let Some(made) = self.copies.made.get_mut(&id) else { continue };
+                        let _ = answer.send(made.read(offset, bytes, (self.chunk, &self.directory)).await);
                     }
                     None => return,
                 },
-                () = due(self.files.due()) => self.files.shrink().await,
+                () = due(self.copies.due()) => self.copies.shrink().await,
                 () = due(self.making.as_ref().map(|making| making.due)) => self.advance().await,
             }
             self.begin_next().await;
         }
     }
 
-    fn on_make(&mut self, answer: MadeAnswer) {
-        self.waiting.retain(|waiting| !waiting.is_closed());
+    fn on_make(&mut self, form: Form, answer: MadeAnswer) {
+        self.waiting.retain(|(_, waiting)| !waiting.is_closed());
         if self.waiting.len() == limits::COPY_ASKS_MAX {
             return drop(answer.send(Err(CopyError::TooMany)));
         }
-        if self.files.made.len() == limits::COPIES_MAX {
+        if self.copies.made.len() == limits::COPIES_MAX {
             tracing::warn!(copies = limits::COPIES_MAX, "a snapshot waits until a client has taken another one");
         }
-        self.waiting.push_back(answer);
+        let is_stream = form == Form::Stream && !std::mem::take(&mut self.copies.was_too_slow);
+        self.waiting.push_back((if is_stream { Form::Stream } else { Form::File }, answer));
     }
 
     /// Begins a copy if somebody waits for one and there is a place for it.
     async fn begin_next(&mut self) {
-        while self.making.is_none() && self.files.count() < limits::COPIES_MAX {
-            let Some(answer) = self.waiting.pop_front() else { return };
+        while self.making.is_none() && self.copies.count() < limits::COPIES_MAX {
+            let Some((form, answer)) = self.waiting.pop_front() else { return };
             // Whoever asked may be gone.
             if answer.is_closed() {
                 continue;
             }
-            match self.begin().await {
-                Ok((frozen, snapshot, file, path)) => {
+            self.newest += 1;
+            let file = match form {
+                Form::File => {
+                    create(&self.disk, self.directory.join(format!("tmp.snapshot-{}", self.newest))).await.map(Some)
+                }
+                Form::Stream => Ok(None),
+            };
+            let begun = file.and_then(|file| {
+                let frozen = self.store.freeze()?;
+                Ok((read_metadata(&frozen)?, frozen, file))
+            });
+            match begun {
+                Ok((snapshot, frozen, file)) => {
                     let (export, due) = (Export::default(), Instant::now());
-                    self.making = Some(Making { frozen, snapshot, export, file, path, due, answer });
+                    self.making = Some(Making { frozen, snapshot, export, file, due, answer });
                 }
                 Err(fault) => drop(answer.send(Err(fault.into()))),
             }
         }
     }
 
-    /// A file that nobody sees, and nothing of which is left when the process ends.
-    async fn begin(&mut self) -> Result<(B::Frozen, Snapshot, D::File, PathBuf), Fault> {
-        self.copies += 1;
-        let path = self.directory.join(format!("tmp.snapshot-{}", self.copies));
-        let file = self.disk.open(&path, Access::WriteOrCreate).await.map_err(Fault::disk("create", &path))?;
-        self.disk.remove_file(&path).await.map_err(Fault::disk("remove", &path))?;
-        file.set_size(0).await.map_err(Fault::disk("empty", &path))?;
-        let frozen = self.store.freeze()?;
-        let snapshot = read_metadata(&frozen)?;
-        Ok((frozen, snapshot, file, path))
-    }
-
     /// Copies a chunk.
     async fn advance(&mut self) {
         let Some(mut making) = self.making.take() else { return };
         if making.answer.is_closed() {
-            return self.files.leave(making.file).await;
+            if let Some((file, _)) = making.file {
+                self.copies.leave(file).await;
+            }
+            return;
         }
         let began = Instant::now();
         if mutated!(CopyOfAMovingStore)
@@ -309,13 +386,23 @@ impl<B: Backend, D: Disk> Copier<B, D> {
         }
         match making.advance(self.chunk).await {
             Ok(None) => {
-                let now = Instant::now();
-                making.due = now + self.writing.rest(now).after(now - began);
+                if making.file.is_some() {
+                    let now = Instant::now();
+                    making.due = now + self.writing.rest(now).after(now - began);
+                }
                 self.making = Some(making);
             }
-            Ok(Some(size_bytes)) => {
-                let id = self.copies;
-                self.files.made.insert(id, making.file);
+            Ok(Some(finished)) => {
+                let (id, size_bytes) = (self.newest, finished.size_bytes);
+                let made = match making.file {
+                    Some((file, _)) => Made::File(file),
+                    None => {
+                        let patience =
+                            STREAM_PATIENCE + Duration::from_secs(size_bytes / STREAM_BYTES_PER_SECOND_LEAST);
+                        Made::Stream(Box::new(ExportStream::new(making.frozen, finished)), began + patience)
+                    }
+                };
+                self.copies.made.insert(id, made);
                 let slot = Slot { ended: self.ended.0.clone(), id, size_bytes, snapshot: making.snapshot };
                 // Nobody there: it comes back, is dropped, and so told to have ended.
                 let _ = making.answer.send(Ok(slot));
@@ -323,6 +410,14 @@ impl<B: Backend, D: Disk> Copier<B, D> {
             Err(fault) => drop(making.answer.send(Err(fault.into()))),
         }
     }
+}
+
+/// A file that nobody sees, and nothing of which is left when the process ends.
+async fn create<D: Disk>(disk: &D, path: PathBuf) -> Result<(D::File, PathBuf), Fault> {
+    let file = disk.open(&path, Access::WriteOrCreate).await.map_err(Fault::disk("create", &path))?;
+    disk.remove_file(&path).await.map_err(Fault::disk("remove", &path))?;
+    file.set_size(0).await.map_err(Fault::disk("empty", &path))?;
+    Ok((file, path))
 }
 
 async fn read<F: File>(file: &F, offset: u64, bytes: usize) -> io::Result<Bytes> {
@@ -338,25 +433,27 @@ async fn read<F: File>(file: &F, offset: u64, bytes: usize) -> io::Result<Bytes>
     Ok(buffer.into())
 }
 
-/// Waits until the next chunk is due.
+/// Waits until then, or for ever.
 async fn due(due: Option<Instant>) {
     match due {
+        // A timer would take a millisecond.
+        Some(due) if due <= Instant::now() => {}
         Some(due) => tokio::time::sleep_until(due).await,
         None => std::future::pending().await,
     }
 }
 
 impl<R: Frozen, F: File> Making<R, F> {
-    /// Copies a chunk. Answers the file's length at its end.
-    async fn advance(&mut self, chunk: Chunk) -> Result<Option<u64>, Fault> {
+    /// Copies a chunk. Answers the file's metas and length at its end.
+    async fn advance(&mut self, chunk: Chunk) -> Result<Option<Finished>, Fault> {
         let finished = self.export.advance(&self.frozen, chunk)?;
         let (offset, pages) = self.export.take();
-        self.file.write_all_at(&pages, offset).await.map_err(Fault::disk("write", &self.path))?;
-        if let Some(Finished { metas, size_bytes }) = finished {
-            self.file.write_all_at(&metas, 0).await.map_err(Fault::disk("write", &self.path))?;
-            return Ok(Some(size_bytes));
+        let Some((file, path)) = &self.file else { return Ok(finished) };
+        file.write_all_at(&pages, offset).await.map_err(Fault::disk("write", path))?;
+        match &finished {
+            Some(Finished { metas, .. }) => file.write_all_at(metas, 0).await.map_err(Fault::disk("write", path))?,
+            None => file.sync_data().await.map_err(Fault::disk("sync", path))?,
         }
-        self.file.sync_data().await.map_err(Fault::disk("sync", &self.path))?;
-        Ok(None)
+        Ok(finished)
     }
 }

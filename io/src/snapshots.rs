@@ -70,6 +70,6 @@ impl Drop for InstallGuard {
 /// A store that can take the present one's place.
 #[derive(Debug)]
 pub struct StagedStore {
-    /// What it was made of; the file is gone.
+    /// What it was made of.
     pub received: ReceivedSnapshot,
 }

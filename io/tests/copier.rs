@@ -8,6 +8,8 @@ use detcd_io::copier::{Copier, CopierHandle, CopyError, StoreCopy, copier};
 use detcd_io::disk::{Disk as _, MemoryDisk};
 use detcd_io::gauges::Gauges;
 use detcd_io::limits::{COPIES_MAX, COPY_ASKS_MAX};
+use detcd_io::store::backend::{Backend as _, RawRow};
+use detcd_io::store::buckets::Bucket;
 use detcd_io::store::memory::MemoryBackend;
 use detcd_io::store::online_copy::Chunk;
 
@@ -120,4 +122,49 @@ async fn more_than_can_wait_are_refused_and_those_who_left_do_not_count() {
     assert!(!last.is_finished(), "it may wait, since the others are gone");
     drop(made);
     last.await.expect("no panic").expect("there is a place");
+}
+
+/// A copier of a store that takes many chunks, and its disk.
+async fn of_many_rows() -> (CopierHandle, MemoryDisk) {
+    let (store, disk, directory) = (MemoryBackend::default(), MemoryDisk::new(), Path::new("/copies"));
+    let row = |at: u8| RawRow {
+        bucket: Bucket::Key,
+        key: vec![at; 17].into(),
+        value: Some(vec![at; 99 * usize::from(at)].into()),
+    };
+    store.load(&(1..200).map(row).collect::<Vec<_>>()).await.expect("room");
+    disk.create_dir_all(directory).await.expect("an empty disk");
+    let (copier, copies) = copier(store, disk.clone(), directory, Chunk { rows: 3, ..Chunk::USUAL }, Arc::default());
+    tokio::spawn(copier.run());
+    (copies, disk)
+}
+
+async fn bytes_of(copy: &StoreCopy) -> Result<Vec<u8>, CopyError> {
+    let mut bytes = Vec::new();
+    loop {
+        match copy.read(bytes.len() as u64, 5_000).await? {
+            piece if piece.is_empty() => return Ok(bytes),
+            piece => bytes.extend(piece),
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_is_the_same_file_without_the_disk() {
+    let (copies, disk) = of_many_rows().await;
+    let stream = copies.stream().await.expect("a stream");
+    let streamed = bytes_of(&stream).await.expect("it can be read");
+    assert_eq!((streamed.len() as u64, disk.syncs()), (stream.size_bytes(), 0));
+    assert!(streamed == bytes_of(&copies.make().await.expect("a file")).await.expect("it can be read"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn who_is_too_slow_for_a_stream_gets_a_file_next() {
+    let (copies, _disk) = of_many_rows().await;
+    for is_stream in [true, false, true] {
+        let copy = copies.stream().await.expect("a copy");
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        let read = bytes_of(&copy).await.map(drop);
+        assert!(if is_stream { matches!(read, Err(CopyError::TooSlow)) } else { read.is_ok() }, "{read:?}");
+    }
 }

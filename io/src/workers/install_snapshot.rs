@@ -60,15 +60,16 @@ impl<B: Backend, D: Disk> Installer<B, D> {
         while let Some(job) = self.jobs.recv().await {
             match job {
                 Job::Stage(received) => {
-                    let made = self.stage(&received).await;
-                    self.remove_large(&received.path).await;
-                    match made {
+                    let path = received.path.clone();
+                    match self.stage(&received).await {
                         Ok(()) => {
-                            if self.staged.send(SnapshotEvent::Staged(StagedStore { received })).await.is_err() {
-                                return;
-                            }
+                            // Nobody takes it only if the driver is gone.
+                            let _ = self.staged.send(SnapshotEvent::Staged(StagedStore { received })).await;
+                            self.remove_large(&path).await;
                         }
                         Err(fault) => {
+                            // Before the answer: the next attempt needs the room.
+                            self.remove_large(&path).await;
                             tracing::error!(%fault, from = %received.from, "a snapshot cannot be taken over");
                             let _ = received.answer.send(Err(SnapshotRefused::Refused(fault.to_string())));
                         }

@@ -1,4 +1,4 @@
-//! Copies of the store for members that need entries which are gone: flushed, frozen and written as etcd's database file before Raft hears where they stand.
+//! Copies of the store for members that need entries which are gone: flushed, frozen and measured as etcd's database file before Raft hears where they stand.
 
 use detcd_core::ids::MemberId;
 use tokio::sync::mpsc;
@@ -45,7 +45,7 @@ impl SnapshotSender {
             tracing::warn!(%to, ?why, "no snapshot for a member that needs one");
             return None;
         }
-        match self.copies.make().await {
+        match self.copies.stream().await {
             Ok(copied) => Some(copied),
             Err(why) => {
                 tracing::warn!(%to, %why, "no snapshot for a member that needs one");

@@ -45,6 +45,7 @@ fn refused(why: CopyError) -> Status {
     match why {
         CopyError::Stopping => Refused::Stopped.into(),
         CopyError::TooMany => status::status(status::unanswered(detcd_io::handle::ProposeError::TooManyRequests)),
+        CopyError::TooSlow => unreachable!("clients get files"),
         CopyError::Failed(fault) => {
             tracing::error!(%fault, "failed to copy the store");
             Status::unknown(fault.to_string())
