@@ -203,7 +203,7 @@ impl<B: Backend> Fanout<B> {
             biased;
             ask = self.asks.recv() => ask.map(Some),
             () = self.line.wait() => Some(None),
-            () = self.store.wait_for_news(), if !follows => Some(None),
+            () = self.store.wait_for_news(), if !follows && !self.streams.is_empty() => Some(None),
             () = self.steps.alarm.until(deadline) => Some(None),
         }
     }
