@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
@@ -18,7 +18,7 @@ use detcd_io::peer::stream::{Encoder, Kind};
 use detcd_io::stats::add;
 use http_body::{Body, Frame};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, timeout};
 
 use super::counters::PeerTraffic;
 use super::remote::Remote;
@@ -129,9 +129,7 @@ pub(super) async fn write(remote: Arc<Remote>, kind: Kind, opened: Opened, mut s
     let link = remote.link(kind);
     let Opened { number, mut replaced, sink } = opened;
     let mut encoder = Encoder::new(link.kind, remote.local(), remote.id());
-    let mut ticks = interval(times::HEARTBEAT);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    ticks.tick().await;
+    let mut ticks = heartbeats();
     let mut out = BytesMut::new();
     let end = loop {
         let mut is_last = false;
@@ -159,6 +157,15 @@ pub(super) async fn write(remote: Arc<Remote>, kind: Kind, opened: Opened, mut s
         remote.report_lost();
     }
     tracing::info!("remote-peer-id" = %remote.id(), stream = kind.path(), ?end, "lost TCP streaming connection with remote peer");
+}
+
+/// When signs of life are due: on all streams at the same moments, so that one wake serves them all.
+fn heartbeats() -> Interval {
+    static FIRST: LazyLock<Instant> = LazyLock::new(Instant::now);
+    let gone = u32::try_from(FIRST.elapsed().as_nanos() / times::HEARTBEAT.as_nanos()).unwrap_or(0);
+    let mut ticks = interval_at(*FIRST + times::HEARTBEAT * gone.saturating_add(1), times::HEARTBEAT);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    ticks
 }
 
 /// Hands what there is to the connection. Answers whether it was taken.
