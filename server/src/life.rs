@@ -37,6 +37,11 @@ pub trait Host<B: Backend>: Send {
     /// There is no room for it.
     fn run_blocking(&mut self, name: &str, part: impl Future<Output = ()> + Send + 'static) -> io::Result<()>;
 
+    /// Runs the driver, which the parts that block wake all the time.
+    fn run_driver<T: Send + 'static>(&mut self, driver: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+        tokio::spawn(driver)
+    }
+
     /// Waits until the member is told to end. May be given up and asked again.
     fn signal(&mut self) -> impl Future<Output = Self::Signal> + Send;
 
@@ -105,7 +110,7 @@ pub async fn live<D: Disk, B: Backend, H: Host<B>>(
     // These end with those who ask them, and have nothing to bring to an end.
     host.run_blocking("detcd-copy", copier.run()).map_err(Failure::Process)?;
     host.run_blocking("detcd-receiver", receiver.run()).map_err(Failure::Process)?;
-    let driver = tokio::spawn(driver.run());
+    let driver = host.run_driver(driver.run());
     tokio::spawn(compactor.run());
     tokio::spawn(snapshot_sender.run());
     tokio::spawn(fanout.run());

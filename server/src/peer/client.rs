@@ -33,18 +33,30 @@ pub(super) type Says = UnsyncBoxBody<Bytes, io::Error>;
 pub(super) struct Connection {
     sender: SendRequest<Says>,
     host: HeaderValue,
-    task: JoinHandle<()>,
+    task: Option<JoinHandle<()>>,
 }
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        self.task.abort();
+        if let Some(task) = &self.task {
+            task.abort();
+        }
     }
 }
 
 impl Connection {
     /// Connects to the member at `url`.
     pub(super) async fn open(dialer: &Dialer, url: &Url) -> io::Result<Self> {
+        let (mut connection, carrier) = Self::open_in_place(dialer, url).await?;
+        connection.task = Some(tokio::spawn(carrier));
+        Ok(connection)
+    }
+
+    /// The same without a task: nothing goes over it unless the caller polls the future that comes with it.
+    pub(super) async fn open_in_place(
+        dialer: &Dialer,
+        url: &Url,
+    ) -> io::Result<(Self, impl Future<Output = ()> + Send + use<>)> {
         let socket = dialer.dial(url, times::DIAL).await?;
         let paced = TokioIo::new(WriteTimeout::new(socket, times::write()));
         let (sender, connection) = http1::Builder::new()
@@ -56,8 +68,7 @@ impl Connection {
         let host = url.host_port().map_or("localhost", |_| url.authority());
         let host = HeaderValue::from_str(host).map_err(io::Error::other)?;
         // What ends it shows in the request under way.
-        let task = tokio::spawn(async move { drop(connection.await) });
-        Ok(Self { sender, host, task })
+        Ok((Self { sender, host, task: None }, async move { drop(connection.await) }))
     }
 
     /// Whether another request can be made.

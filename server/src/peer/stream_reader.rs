@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use axum::http::{Request, StatusCode};
 use bytes::Bytes;
-use detcd_io::boot::url::Url;
 use detcd_io::peer::Incoming;
 use detcd_io::peer::stream::{Decoder, Kind};
 use detcd_io::stats::add;
@@ -20,6 +19,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::client::{Connection, rest, says};
 use super::remote::Remote;
 use super::{headers, times};
+use crate::process::one_worker::on_one_worker;
 
 /// Different failures of a stream that the log tells in a while.
 const FAILURES_MAX: usize = 8;
@@ -52,26 +52,40 @@ async fn hear_once(remote: &Remote, kind: Kind) -> io::Result<()> {
     let Some(url) = remote.url() else {
         return Err(io::Error::new(io::ErrorKind::AddrNotAvailable, "no URL of it can be used"));
     };
-    let opened = open(remote, kind, &url).await;
-    // The connection lives as long as its body is read.
-    let (_connection, body) = opened.inspect_err(|_| remote.was_not_at(&url))?;
-    let _hearing = remote.heard();
-    tracing::info!("remote-peer-id" = %remote.id(), stream = kind.path(), "established TCP streaming connection with remote peer");
-    listen(remote, kind, body).await
+    let opened = Connection::open_in_place(&remote.dialer, &url).await;
+    let (mut connection, carrier) = opened.inspect_err(|_| remote.was_not_at(&url))?;
+    let hearing = async {
+        let body = open(remote, kind, &mut connection).await.inspect_err(|_| remote.was_not_at(&url))?;
+        let _hearing = remote.heard();
+        tracing::info!("remote-peer-id" = %remote.id(), stream = kind.path(), "established TCP streaming connection with remote peer");
+        listen(remote, kind, body).await
+    };
+    // In one task, since each wakes the other for every message. What ends the connection shows in its body.
+    let carrying = async {
+        carrier.await;
+        std::future::pending().await
+    };
+    let both = async {
+        tokio::select! {
+            biased;
+            never = carrying => never,
+            ended = hearing => ended,
+        }
+    };
+    on_one_worker(both, None).await
 }
 
 /// Asks for a stream.
-async fn open(remote: &Remote, kind: Kind, url: &Url) -> io::Result<(Connection, Body)> {
+async fn open(remote: &Remote, kind: Kind, connection: &mut Connection) -> io::Result<Body> {
     let shared = &remote.shared;
     let request = shared.introduced(Request::get(format!("{}{:x}", kind.path(), remote.local().0)));
     let request = request.header(headers::TO, headers::id_value(remote.id().0)).body(says(Bytes::new()));
-    let mut connection = Connection::open(&remote.dialer, url).await?;
     let reply = connection.ask(request.map_err(io::Error::other)?, times::read()).await?;
     if !headers::has_streams(reply.headers()) {
         return Err(io::Error::new(io::ErrorKind::Unsupported, "it does not say that it has such streams"));
     }
     match reply.status() {
-        StatusCode::OK => Ok((connection, reply.into_body())),
+        StatusCode::OK => Ok(reply.into_body()),
         StatusCode::GONE => {
             // Nobody takes it only if the driver is gone.
             let _ = shared.inbox.deliver(Incoming::Removed { by: remote.id() }).await;

@@ -4,6 +4,7 @@ pub(crate) mod allocator;
 pub(crate) mod descriptors;
 pub(crate) mod failure;
 pub(crate) mod memory_lock;
+pub(crate) mod one_worker;
 pub(crate) mod priority;
 pub(crate) mod revision_times;
 pub(crate) mod run;

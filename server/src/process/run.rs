@@ -51,11 +51,12 @@ use crate::peer::{Membership, Network, times};
 use crate::process::allocator;
 use crate::process::descriptors;
 use crate::process::failure::Failure;
+use crate::process::one_worker::{Bell, on_one_worker};
 use crate::process::priority;
 use crate::process::revision_times;
 use crate::process::signals::Told;
 use crate::process::systemd::{ServiceManager, Stage};
-use crate::process::worker_threads::{Workers, run_alone};
+use crate::process::worker_threads::{Activity, Workers, run_alone};
 use crate::traces::Tracer;
 use crate::transport::channel::channel;
 use crate::transport::connection_limit::{Listener, Places};
@@ -97,6 +98,7 @@ struct Shared<'a> {
     told: &'a Told,
     info: &'a ProcessInfo,
     manager: &'a ServiceManager,
+    workers: &'a Arc<Activity>,
 }
 
 /// Runs a member until a signal or a failure ends it.
@@ -104,9 +106,9 @@ pub(crate) fn run(config: &Config, told: &Told, info: &ProcessInfo) -> Result<En
     descriptors::raise_limit();
     times::configure(config.raft.timeouts);
     let manager = &ServiceManager::find().map_err(Failure::Process)?;
-    let shared = Shared { told, info, manager };
     let began = Instant::now();
     let runtime = Workers::start().map_err(Failure::Process)?;
+    let shared = Shared { told, info, manager, workers: &runtime.activity() };
     let mut counters = Counters::load(config);
     let mut ports = runtime.block_on(Ports::open(config)).inspect_err(|_| {
         counters.change(StartCounters::on_listener_failure);
@@ -355,6 +357,14 @@ impl Host<Lmdb> for Process<'_> {
     fn run_blocking(&mut self, name: &str, part: impl Future<Output = ()> + Send + 'static) -> std::io::Result<()> {
         self.threads.push(run_alone(name, part)?);
         Ok(())
+    }
+
+    fn run_driver<T: Send + 'static>(
+        &mut self,
+        driver: impl Future<Output = T> + Send + 'static,
+    ) -> tokio::task::JoinHandle<T> {
+        // Without a bell it is woken as any task is.
+        tokio::spawn(on_one_worker(driver, Bell::new(Arc::clone(self.shared.workers)).ok()))
     }
 
     async fn signal(&mut self) -> c_int {

@@ -3,6 +3,7 @@
 //! tokio's workers look for news of sockets and timers in turn. The one that finds something works on it, and if that takes long, nobody looks meanwhile: the others sleep until there is work for them. So
 //! they are woken then, by work that is none. The runtime of Go has such a thread, too.
 
+use std::cell::Cell;
 use std::io;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -18,16 +19,25 @@ const LOOK: Duration = Duration::from_millis(20);
 /// Between two looks while all of them rest. So an idle member has few of them, and nobody has to wake whoever looks.
 const LOOK_AT_REST: Duration = Duration::from_millis(100);
 
+thread_local! {
+    static IS_WORKER: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether the calling thread is one of the runtime's.
+pub(crate) fn is_worker() -> bool {
+    IS_WORKER.get()
+}
+
 /// The runtime with its workers. Dropped, it has ended.
 pub(crate) struct Workers {
     runtime: Runtime,
-    seen: Arc<Seen>,
+    seen: Arc<Activity>,
     watcher: Thread,
 }
 
 /// What is seen of the workers.
 #[derive(Debug, Default)]
-struct Seen {
+pub(crate) struct Activity {
     count: u64,
     /// How often one had nothing to do and went to look for news, or to sleep.
     rests: AtomicU64,
@@ -36,9 +46,9 @@ struct Seen {
     is_over: AtomicBool,
 }
 
-impl Seen {
+impl Activity {
     /// Whether one works on something.
-    fn is_any_at_work(&self) -> bool {
+    pub(crate) fn is_any_at_work(&self) -> bool {
         self.rests.load(SeqCst) < self.count + self.returns.load(SeqCst)
     }
 }
@@ -62,10 +72,11 @@ impl Workers {
     /// One for each processor, and a second one where a container has less than two.
     pub(crate) fn start() -> io::Result<Self> {
         let count = available_parallelism().map_or(1, usize::from).max(2);
-        let seen = Arc::new(Seen { count: count as u64, ..Seen::default() });
+        let seen = Arc::new(Activity { count: count as u64, ..Activity::default() });
         let (resting, returning, watched) = (Arc::clone(&seen), Arc::clone(&seen), Arc::clone(&seen));
         let runtime = Builder::new_multi_thread()
             .worker_threads(count)
+            .on_thread_start(|| IS_WORKER.set(true))
             .on_thread_park(move || {
                 resting.rests.fetch_add(1, SeqCst);
             })
@@ -78,6 +89,11 @@ impl Workers {
         let watcher = thread::Builder::new().name("detcd-look".to_owned()).spawn(move || watch(&handle, &watched))?;
         Ok(Self { runtime, seen, watcher: watcher.thread().clone() })
     }
+
+    /// What tells whether they rest.
+    pub(crate) fn activity(&self) -> Arc<Activity> {
+        Arc::clone(&self.seen)
+    }
 }
 
 /// Runs a part on a thread of its own, which has a small runtime for the part's queues and pauses.
@@ -89,7 +105,7 @@ pub(crate) fn run_alone(name: &str, part: impl Future<Output = ()> + Send + 'sta
 }
 
 /// Wakes a worker whenever one has worked on for a while and no other has looked for news.
-fn watch(workers: &Handle, seen: &Seen) {
+fn watch(workers: &Handle, seen: &Activity) {
     let (mut rests, mut pause) = (0, LOOK);
     while !seen.is_over.load(SeqCst) {
         thread::park_timeout(pause);
