@@ -69,6 +69,11 @@ pub enum Disturbance {
         /// How many.
         keys: i64,
     },
+    /// All keys are read by one range.
+    WholeRange {
+        /// What their values have.
+        bytes_least: u64,
+    },
     /// A [tenant](super::tenants) at full speed.
     NoisyTenant {
         /// How many put.
@@ -192,6 +197,20 @@ async fn once(caller: &mut Caller, disturbance: Disturbance) -> Result<(), LoadE
                 if upto <= last {
                     return Ok(());
                 }
+            }
+        }
+        Disturbance::WholeRange { bytes_least } => {
+            let mut call = caller.open(RANGE).await?;
+            call.send(&RangeRequest {
+                key: KEY_PREFIX.into(),
+                range_end: KEY_PREFIX_END.into(),
+                ..RangeRequest::default()
+            })?;
+            call.close()?;
+            match call.pass_over().await? {
+                (_, Some(refusal)) => Err(refused(refusal)),
+                (bytes, None) if bytes < bytes_least => Err(LoadError::Ended(format!("a range after {bytes} bytes"))),
+                (_, None) => Ok(()),
             }
         }
         Disturbance::LargeRange { keys } => {

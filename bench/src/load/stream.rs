@@ -73,6 +73,16 @@ impl Call {
         }
     }
 
+    /// Takes everything up to the end and keeps none of it. Answers how many bytes that were, and the error status.
+    pub async fn pass_over(&mut self) -> Result<(u64, Option<Refusal>), CallError> {
+        let ((body, headers), mut bytes) = (self.download().await?, 0);
+        while let Some(chunk) = body.data().await.transpose()? {
+            body.flow_control().release_capacity(chunk.len())?;
+            bytes += chunk.len() as u64;
+        }
+        Ok((bytes, refusal(body.trailers().await?.as_ref().unwrap_or(headers))?))
+    }
+
     async fn download(&mut self) -> Result<(&mut RecvStream, &HeaderMap), CallError> {
         if let Download::Awaited(response) = &mut self.download {
             let (parts, body) = response.await?.into_parts();

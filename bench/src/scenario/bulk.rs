@@ -20,9 +20,9 @@ const WINDOWS_MAX: u32 = 12;
 
 impl ScenarioRunner<'_> {
     /// Memory and disk of the filled store, and a restart.
-    pub(super) async fn million(&mut self, kind: Kind) -> Result<Vec<f64>, ScenarioError> {
+    pub(super) async fn filled(&mut self, kind: Kind, contents: Contents) -> Result<Vec<f64>, ScenarioError> {
         let (program, parent) = (self.program(kind).clone(), self.options.directory.clone());
-        let dataset = self.dataset(kind, Contents::Keys).await?;
+        let dataset = self.dataset(kind, contents).await?;
         let (disk, store) = (dataset.disk_bytes()?, dataset.store_bytes()?);
         let (filled, data) = (dataset.anonymous_bytes, dataset.path());
         let (server, took) = Server::start_on(kind, &program, &parent, &data).await?;
@@ -119,6 +119,7 @@ impl ScenarioRunner<'_> {
             }
             Background::WrongPasswords => Disturbance::WrongPasswords { per_second: guesses(&self.scale) },
             Background::NoisyTenant => Disturbance::NoisyTenant { clients: self.scale.clients },
+            Background::WholeRange => Disturbance::WholeRange { bytes_least: keys * contents.value_bytes() as u64 },
             Background::LargeRange => {
                 let large = LARGE_RANGE_BYTES / contents.value_bytes() as u64;
                 Disturbance::LargeRange { keys: i64::try_from(large.min(keys)).unwrap_or(i64::MAX) }
@@ -137,6 +138,7 @@ impl Background {
     const fn contents(self) -> Contents {
         match self {
             Self::HotCompaction => Contents::Hot,
+            Self::WholeRange => Contents::Keys,
             _ => Contents::History,
         }
     }

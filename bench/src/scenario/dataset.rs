@@ -24,6 +24,8 @@ const FILL_CLIENTS: usize = 1_000;
 pub enum Contents {
     /// Every key once, with small values.
     Keys,
+    /// Ten times as many of them.
+    ManyKeys,
     /// Half as many keys, each put twice, with values of a kibibyte.
     History,
     /// Few keys, each put a thousand times, with small values.
@@ -36,7 +38,7 @@ impl Contents {
     /// Length of the values.
     pub fn value_bytes(self) -> usize {
         match self {
-            Self::Keys | Self::Hot => 256,
+            Self::Keys | Self::ManyKeys | Self::Hot => 256,
             Self::History => 1024,
             Self::Large => 1_700,
         }
@@ -46,6 +48,7 @@ impl Contents {
     pub fn keys(self, puts: u64) -> u64 {
         match self {
             Self::Keys | Self::Large => puts,
+            Self::ManyKeys => 10 * puts,
             Self::History => (puts / 2).max(1),
             Self::Hot => (puts / 1_000).max(1),
         }
@@ -99,7 +102,7 @@ impl Dataset {
                 value_bytes: contents.value_bytes(),
                 seed: 0,
             },
-            span: Span::Count(puts),
+            span: Span::Count(puts.max(contents.keys(puts))),
             pace: Pace::Closed,
             refusals_allowed: 0,
         };

@@ -1,13 +1,14 @@
 //! One member in full: what the table of requests does not show.
 //!
 //! A *scene* is a server, something that goes on, and some figures of it: many watchers, leases, a large store, requests while
-//! something else disturbs. [`play`], [`guarded`], [`bulk`], [`tools`] and [`cluster`] are how each is played, [`stage`] what they share (datasets built once per
+//! something else disturbs. [`play`], [`guarded`], [`bulk`], [`crowd`], [`tools`] and [`cluster`] are how each is played, [`stage`] what they share (datasets built once per
 //! server, the rate that etcd can bear), [`page`] the section that is written.
 //!
 //! As in the table, nothing counts that was not answered well, and what a server does not serve has no figures.
 
 pub mod bulk;
 pub mod cluster;
+pub mod crowd;
 pub mod dataset;
 pub mod guarded;
 pub mod page;
@@ -45,10 +46,25 @@ pub enum Scenario {
     ToolRestore,
     /// A large store: memory, disk, restart.
     Million,
+    /// The same with ten times the keys.
+    TenMillion,
+    /// Very many of something.
+    Crowd(Crowd),
     /// Requests at a rate, while something disturbs.
     Disturbed(Background),
     /// Three members.
     Cluster(ClusterScenario),
+}
+
+/// Of what there are very many.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub enum Crowd {
+    /// Watchers of a key each, on few streams.
+    Watchers,
+    /// Leases.
+    Leases,
+    /// Connections, each with a watcher of a key.
+    Connections,
 }
 
 /// What is played with three members.
@@ -85,6 +101,8 @@ pub enum Background {
     LateWatcher,
     /// A range of 10 MB every second.
     LargeRange,
+    /// One range over all keys of a large store.
+    WholeRange,
     /// Somebody who guesses passwords.
     WrongPasswords,
     /// One tenant at full speed beside nine quiet ones.
@@ -177,6 +195,13 @@ const MILLION: &[Metric] = &[
     metric("disk MB, store alone", 0),
     at_most_of_etcd(0.1, "start to `/readyz`, s", 3),
 ];
+const CROWD: &[Metric] = &[
+    metric("all there, s", 2),
+    metric("anonymous memory MB", 0),
+    metric("idle, % of a core", 2),
+    metric("put p99 ms", 2),
+    metric("CPU µs/put", 1),
+];
 const DISTURBED: &[Metric] = &[
     metric("put p99 ms, quiet", 2),
     metric("put p99 ms, disturbed", 2),
@@ -209,7 +234,7 @@ const CLUSTER_RANGE_MANY: &[Metric] = &[
     metric("CPU µs/range, all members", 1),
     GENERATOR,
 ];
-const CLUSTER_IDLE: &[Metric] = &[at_most_of_etcd(0.25, "% of a core, all members", 2)];
+const CLUSTER_IDLE: &[Metric] = &[at_most_of_etcd(0.2, "% of a core, all members", 2)];
 const CLUSTER_LEADER_LOST: &[Metric] =
     &[at_most_of_etcd(1.0, "kill to next put, mean ms", 0), metric("kill to next put, longest ms", 0)];
 const CLUSTER_CATCH_UP: &[Metric] = &[
@@ -221,7 +246,7 @@ const CLUSTER_CATCH_UP: &[Metric] = &[
 
 impl Scenario {
     /// All of them, in the order of the page.
-    pub const ALL: [Self; 27] = [
+    pub const ALL: [Self; 32] = [
         Self::FanoutPrefix,
         Self::FanoutKeys,
         Self::WatchLatency,
@@ -234,6 +259,10 @@ impl Scenario {
         Self::ToolPuts,
         Self::ToolRestore,
         Self::Million,
+        Self::TenMillion,
+        Self::Crowd(Crowd::Watchers),
+        Self::Crowd(Crowd::Leases),
+        Self::Crowd(Crowd::Connections),
         Self::Disturbed(Background::Compaction),
         Self::Disturbed(Background::HotCompaction),
         Self::Disturbed(Background::Defragmentation),
@@ -241,6 +270,7 @@ impl Scenario {
         Self::Disturbed(Background::StuckWatchers),
         Self::Disturbed(Background::LateWatcher),
         Self::Disturbed(Background::LargeRange),
+        Self::Disturbed(Background::WholeRange),
         Self::Disturbed(Background::WrongPasswords),
         Self::Disturbed(Background::NoisyTenant),
         Self::Cluster(ClusterScenario::PutOne),
@@ -266,6 +296,10 @@ impl Scenario {
             Self::ToolPuts => "tools, a loop of puts",
             Self::ToolRestore => "tools, a backup",
             Self::Million => "store",
+            Self::TenMillion => "ten times the data",
+            Self::Crowd(Crowd::Watchers) => "crowd of watchers",
+            Self::Crowd(Crowd::Leases) => "crowd of leases",
+            Self::Crowd(Crowd::Connections) => "crowd of connections",
             Self::Disturbed(Background::Compaction) => "disturbed by compaction",
             Self::Disturbed(Background::HotCompaction) => "disturbed by hot compaction",
             Self::Disturbed(Background::Defragmentation) => "disturbed by defragmentation",
@@ -273,6 +307,7 @@ impl Scenario {
             Self::Disturbed(Background::StuckWatchers) => "disturbed by stuck watchers",
             Self::Disturbed(Background::LateWatcher) => "disturbed by late watcher",
             Self::Disturbed(Background::LargeRange) => "disturbed by large range",
+            Self::Disturbed(Background::WholeRange) => "disturbed by whole range",
             Self::Disturbed(Background::WrongPasswords) => "disturbed by wrong passwords",
             Self::Disturbed(Background::NoisyTenant) => "disturbed by noisy tenant",
             Self::Cluster(ClusterScenario::PutOne) => "cluster put one",
@@ -297,7 +332,8 @@ impl Scenario {
             Self::PutInJson => PUT_IN_JSON,
             Self::ToolPuts => TOOL_PUTS,
             Self::ToolRestore => TOOL_RESTORE,
-            Self::Million => MILLION,
+            Self::Million | Self::TenMillion => MILLION,
+            Self::Crowd(_) => CROWD,
             Self::Disturbed(_) => DISTURBED,
             Self::Cluster(ClusterScenario::PutOne) => CLUSTER_PUT_ONE,
             Self::Cluster(ClusterScenario::PutMany) => CLUSTER_PUT_MANY,
@@ -324,10 +360,8 @@ pub struct Scale {
     pub key_puts: u64,
     /// Clients that put, or keep leases alive.
     pub clients: usize,
-    /// Leases that are granted and expire.
-    pub leases: i64,
-    /// Their time to live in seconds.
-    pub lease_seconds: i64,
+    /// Leases that are granted and expire, and their time to live in seconds.
+    pub leases: (i64, i64),
     /// Watchers that never read.
     pub stuck: usize,
     /// How long quiet and disturbance are each measured, in milliseconds.
@@ -336,6 +370,21 @@ pub struct Scale {
     pub settle_ms: u64,
     /// How large clusters are played.
     pub cluster: ClusterScale,
+    /// How large crowds are.
+    pub crowd: CrowdScale,
+}
+
+/// How many there are of each [`Crowd`].
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct CrowdScale {
+    /// Watchers.
+    pub watchers: usize,
+    /// Leases.
+    pub leases: i64,
+    /// Connections.
+    pub connections: usize,
+    /// Puts per second beside them.
+    pub puts: u64,
 }
 
 /// How large scenes of three members are.
@@ -358,12 +407,12 @@ impl Scale {
                 key_streams: 100,
                 key_puts: 4_000,
                 clients: 100,
-                leases: 10_000,
-                lease_seconds: 10,
+                leases: (10_000, 10),
                 stuck: 100,
                 disturbed_ms: 10_000,
                 settle_ms: 5_000,
                 cluster: ClusterScale { clients: 1_000, leaders_lost: 5 },
+                crowd: CrowdScale { watchers: 100_000, leases: 100_000, connections: 10_000, puts: 2_000 },
             },
             Size::Smoke => Self {
                 prefix_watchers: 20,
@@ -372,12 +421,12 @@ impl Scale {
                 key_streams: 4,
                 key_puts: 400,
                 clients: 10,
-                leases: 100,
-                lease_seconds: 2,
+                leases: (100, 2),
                 stuck: 5,
                 disturbed_ms: 300,
                 settle_ms: 100,
                 cluster: ClusterScale { clients: 50, leaders_lost: 1 },
+                crowd: CrowdScale { watchers: 100, leases: 100, connections: 20, puts: 200 },
             },
         }
     }
@@ -405,7 +454,7 @@ mod tests {
         assert!(smoke.prefix_watchers < full.prefix_watchers && smoke.key_watchers < full.key_watchers);
         for scale in [full, smoke] {
             assert!(scale.key_streams <= scale.key_watchers);
-            assert!(0 < scale.stuck && 0 < scale.leases && 0 < scale.disturbed_ms);
+            assert!(0 < scale.stuck && 0 < scale.leases.0 && 0 < scale.disturbed_ms);
         }
     }
 }

@@ -1,8 +1,9 @@
 //! The section of the page: what each scene is, its figures beside each other, and the verdicts.
 
 use super::bulk::guesses;
+use super::dataset::Contents;
 use super::stage::Played;
-use super::{Background, ClusterScale, ClusterScenario, Demand, Metric, Scale, Scenario};
+use super::{Background, ClusterScale, ClusterScenario, Crowd, CrowdScale, Demand, Metric, Scale, Scenario};
 use crate::load::tenants::NOISY_RATE;
 use crate::table::measure::Options;
 use crate::table::page::{bracketed, dash, times};
@@ -48,7 +49,16 @@ fn introduction(options: &Options) -> String {
 /// What a scene is, with its size.
 fn about(scene: Scenario, options: &Options) -> String {
     let scale = Scale::of(options.size);
-    let Scale { prefix_watchers, prefix_puts, key_watchers, key_streams, key_puts, clients, leases, .. } = scale;
+    let Scale {
+        prefix_watchers,
+        prefix_puts,
+        key_watchers,
+        key_streams,
+        key_puts,
+        clients,
+        leases: (leases, seconds),
+        ..
+    } = scale;
     match scene {
         Scenario::FanoutPrefix => format!(
             "{prefix_watchers} watchers of one prefix, each on a stream of its own, and {prefix_puts} puts a second. CPU is the \
@@ -66,9 +76,8 @@ fn about(scene: Scenario, options: &Options) -> String {
             format!("{clients} clients renew a lease each, on a stream each, as soon as they are answered.")
         }
         Scenario::Grant => format!(
-            "{leases} leases of {} s granted to {clients} clients and left to expire. The last line's CPU is that of the time from the \
-             first one's end on until none is left, which is looked up twice a second.",
-            scale.lease_seconds,
+            "{leases} leases of {seconds} s granted to {clients} clients and left to expire. The last line's CPU is that of the time from the \
+             first one's end on until none is left, which is looked up twice a second."
         ),
         Scenario::Users => format!(
             "{clients} clients put, then read, as fast as they are answered: by turns at a server without users, and at one where they have the right to these keys."
@@ -93,6 +102,8 @@ fn about(scene: Scenario, options: &Options) -> String {
             options.dataset,
             scale.settle_ms as f64 / 1e3,
         ),
+        Scenario::TenMillion => format!("as *store*, with {} keys.", Contents::ManyKeys.keys(options.dataset)),
+        Scenario::Crowd(crowd) => about_crowd(crowd, &scale),
         Scenario::Disturbed(trouble) => format!(
             "{clients} clients, half puts and half linearizable reads of single keys, at half of the rate that etcd can bear (measured \
              before). The store has {} revisions, {}. {} s in quiet, then {} s (and \
@@ -132,9 +143,22 @@ fn about_cluster(scene: ClusterScenario, options: &Options, scale: &Scale) -> St
     }
 }
 
+fn about_crowd(crowd: Crowd, scale: &Scale) -> String {
+    let CrowdScale { watchers, leases, connections, puts } = scale.crowd;
+    let who = match crowd {
+        Crowd::Watchers => format!("{watchers} watchers of a key each are created on {} streams", scale.key_streams),
+        Crowd::Leases => format!("{leases} leases are granted"),
+        Crowd::Connections => format!("{connections} connections are made, each with a watcher of a key"),
+    };
+    format!(
+        "{who}. They wait, and memory is measured. Then there are {puts} puts a second, each of a watched key if there are any."
+    )
+}
+
 fn made_of(trouble: Background) -> &'static str {
     match trouble {
         Background::HotCompaction => "a thousand of each key, with values of 256 bytes",
+        Background::WholeRange => "one of each key, with values of 256 bytes",
         _ => "two of each key, with values of 1 KiB",
     }
 }
@@ -150,6 +174,7 @@ fn disturbing(trouble: Background, scale: &Scale) -> String {
         }
         Background::LateWatcher => "a watcher of all keys starts half of the revisions ago".to_owned(),
         Background::LargeRange => "10 MB are read by one range every second".to_owned(),
+        Background::WholeRange => "all keys are read once, by one range".to_owned(),
         Background::NoisyTenant => format!(
             "{} more clients put as fast as they can, under a prefix with a quota of {NOISY_RATE} requests a second; the others use nine prefixes with quotas (etcd has none)",
             scale.clients

@@ -72,10 +72,9 @@ impl ScenarioRunner<'_> {
             }
             Scenario::ToolPuts => self.tool_puts(kind).await,
             Scenario::ToolRestore => self.tool_restore(kind).await,
-            Scenario::Million => {
-                self.dataset(kind, Contents::Keys).await?;
-                self.million(kind).await
-            }
+            Scenario::Million => self.filled(kind, Contents::Keys).await,
+            Scenario::TenMillion => self.filled(kind, Contents::ManyKeys).await,
+            Scenario::Crowd(crowd) => self.crowd(kind, crowd).await,
             Scenario::Disturbed(trouble) => self.disturbed(kind, trouble).await,
             Scenario::Cluster(scene) => self.clustered(kind, scene).await,
         }
@@ -138,7 +137,7 @@ impl ScenarioRunner<'_> {
 
     async fn grant(&self, kind: Kind) -> Result<Vec<f64>, ScenarioError> {
         let server = self.server(kind).await?;
-        let (leases, seconds) = (self.scale.leases, self.scale.lease_seconds);
+        let (leases, seconds) = self.scale.leases;
         let time_to_live = Duration::from_secs(seconds.unsigned_abs());
         let mut meter = Meter::start([server.cpu_clock()?])?;
         let first_due = Instant::now() + time_to_live;

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use crate::table::cpu::CpuClock;
 
@@ -22,6 +23,12 @@ pub fn anonymous_bytes(process: u32) -> io::Result<u64> {
 /// The most memory that a process has had, mapped files included; `None` once it has ended.
 pub fn peak_bytes(process: u32) -> Option<u64> {
     bytes_of(&fs::read_to_string(format!("/proc/{process}/status")).ok()?, "VmHWM:")
+}
+
+/// Lets this process have as many connections as the system allows.
+pub fn raise_open_files() -> io::Result<()> {
+    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    Ok(setrlimit(Resource::RLIMIT_NOFILE, most, most)?)
 }
 
 fn rss_anon(status: &str) -> Option<u64> {

@@ -151,8 +151,8 @@ pub fn bars() -> Vec<Bar> {
     let range = |clients| Row { workload: Workload::LinearizableRange, clients };
     let bar = |row, figure, against, bound| Bar { row, figure, against, bound };
     vec![
-        bar(put(1), Figure::Cpu, Kind::Etcd, Bound::AtMost(0.4)),
-        bar(put(100), Figure::Cpu, Kind::Etcd, Bound::AtMost(0.4)),
+        bar(put(1), Figure::Cpu, Kind::Etcd, Bound::AtMost(0.33)),
+        bar(put(100), Figure::Cpu, Kind::Etcd, Bound::AtMost(0.35)),
         bar(put(1000), Figure::Cpu, Kind::Etcd, Bound::AtMost(0.4)),
         bar(put(1000), Figure::Throughput, Kind::Etcd, Bound::AtLeast(2.0)),
         bar(put(1000), Figure::Throughput, Kind::Floor, Bound::AtLeast(0.75)),

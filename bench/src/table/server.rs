@@ -28,7 +28,7 @@ use crate::table::cpu::CpuClock;
 use crate::table::node_config::NodeConfig;
 
 /// How long a server may take to answer its first put.
-const START_PATIENCE: Duration = Duration::from_secs(60);
+const START_PATIENCE: Duration = Duration::from_secs(300);
 /// How long one attempt at it may take.
 const ATTEMPT_PATIENCE: Duration = Duration::from_secs(3);
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(20);
