@@ -429,8 +429,9 @@ impl Inner {
     fn follow_log(&mut self, raft: &Raft) -> Result<Option<(Index, Index)>, String> {
         let (log, last) = (raft.log(), raft.last());
         let seen = self.members.get_mut(&raft.id()).expect("it was just made");
-        if seen.is_new() || seen.last() < log.base().index {
-            let base = log.base();
+        // A snapshot takes the place of a log that is too short, or has another entry at its mark.
+        let base = log.base();
+        if seen.is_new() || seen.base.index < base.index && seen.term_at(base.index) != Some(base.term) {
             let committed = base.index.0.checked_sub(1).and_then(|at| self.committed_digests.get(at as usize));
             if base != LogPosition::ZERO && self.digests.get(&base).is_none_or(|digest| Some(digest) != committed) {
                 return Err(format!("its log begins at {base}, which nobody committed"));
