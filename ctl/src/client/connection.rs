@@ -27,7 +27,7 @@ const ADVICE: [(&str, &str); 8] = [
     ("lookup", "check the name in --endpoints"),
     ("NotValidForName", "its certificate is for other names: use one of those in --endpoints"),
     ("invalid peer certificate", "give --cacert with the authority that signed the member's certificate"),
-    ("alert", "the member wants a certificate that it trusts: give --cert and --key"),
+    ("alert", "the member wants a certificate that it trusts: give --cert and --key of an authority that it has"),
     ("corrupt message", "this port has no TLS: write http://"),
     ("--dial-timeout", "the member hangs or still starts, or a firewall is in the way"),
 ];
