@@ -81,9 +81,9 @@ impl<B: Backend> Store<B> {
         Arc::make_mut(&mut next_state.membership).limit_learners(present.membership.learners_max());
         next_state.compactions.take_over(&mut present.compactions);
         next_state.recent = present.recent.emptied();
-        // Nobody knows which passwords were changed in between.
+        // Nobody knows which were ended in between: switching authentication off and on leaves no other trace.
         if present.auth.revision() != next_state.auth.revision() && !mutated!(TokensKept) {
-            self.shared.tokens.clear();
+            self.shared.tokens.lose();
         }
         self.shared.backend.switch_to(next.backend().clone());
         std::mem::swap(present, next_state);
@@ -100,6 +100,12 @@ impl<B: Backend> Store<B> {
             drop(pin);
             self.shared.installation.until_under_way(false).await;
         }
+    }
+
+    /// How often an installation has taken all simple tokens with it.
+    #[must_use]
+    pub fn token_losses(&self) -> u64 {
+        self.shared.tokens.losses()
     }
 
     /// Waits until the next store has been installed.

@@ -31,6 +31,8 @@ struct State {
     ttl: Duration,
     /// How many there must be before those that are over are looked for.
     sweep_at: usize,
+    /// How often all were lost without an entry that ended them.
+    losses: u64,
 }
 
 #[derive(Debug)]
@@ -47,7 +49,7 @@ pub fn text(prefix: &str, index: Index) -> String {
 
 impl Default for Tokens {
     fn default() -> Self {
-        Self { state: Mutex::new(State { tokens: BTreeMap::new(), ttl: TTL, sweep_at: SWEPT_LEAST }) }
+        Self { state: Mutex::new(State { tokens: BTreeMap::new(), ttl: TTL, sweep_at: SWEPT_LEAST, losses: 0 }) }
     }
 }
 
@@ -76,7 +78,7 @@ impl Tokens {
             AuthWrite::TokensVoid(user) | AuthWrite::UserRemoved(user) => {
                 self.lock().tokens.retain(|_, token| token.user != *user);
             }
-            AuthWrite::Enabled(false) => self.clear(),
+            AuthWrite::Enabled(false) => self.lock().tokens.clear(),
             AuthWrite::Enabled(true)
             | AuthWrite::Revision(_)
             | AuthWrite::User(_)
@@ -85,9 +87,16 @@ impl Tokens {
         }
     }
 
-    /// Forgets all of them.
-    pub(super) fn clear(&self) {
-        self.lock().tokens.clear();
+    /// Forgets all of them, as a restart would.
+    pub(super) fn lose(&self) {
+        let mut state = self.lock();
+        state.tokens.clear();
+        state.losses += 1;
+    }
+
+    /// How often that happened.
+    pub(super) fn losses(&self) -> u64 {
+        self.lock().losses
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -161,7 +170,7 @@ mod tests {
 
     #[test]
     fn too_many_tokens_cost_those_that_are_used_least() {
-        let mut state = State { tokens: BTreeMap::new(), ttl: TTL, sweep_at: SWEPT_LEAST };
+        let mut state = State { tokens: BTreeMap::new(), ttl: TTL, sweep_at: SWEPT_LEAST, losses: 0 };
         let first = Instant::now();
         for number in 0..TOKENS_MAX {
             let until = first + Duration::from_secs(60) + Duration::from_micros(number as u64);

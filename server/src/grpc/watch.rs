@@ -67,6 +67,7 @@ async fn read<B: Backend>(
     requests: WatchStreamHandle,
     mut stream: Streaming<pb::WatchRequest>,
 ) {
+    let token_losses = member.store().token_losses();
     loop {
         let request = match stream.message().await {
             Ok(Some(request)) => request,
@@ -84,6 +85,10 @@ async fn read<B: Backend>(
         };
         let asked = match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => {
+                // A stream keeps the token that it began with. Ended, its client logs in again and resumes its watchers.
+                if token_losses != member.store().token_losses() && member.identify(&caller).await.is_err() {
+                    return requests.outbox.end(Refused::Stopped.into());
+                }
                 requests.create(member.judge_watch(&caller, create(request)).await).await
             }
             Some(RequestUnion::CancelRequest(request)) => requests.cancel(request.watch_id).await,

@@ -6,18 +6,24 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use detcd_proto::etcdserverpb as pb;
 use nix::sys::signal::Signal;
 use pb::watch_request::RequestUnion;
+use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_stream::StreamExt as _;
-use tonic::Streaming;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Request, Streaming};
 
 use super::{Cluster, Node, PATIENCE};
 
 /// More than a leader sends to a member that does not answer.
 const MISSED: i64 = 700;
 
-async fn watch(node: &Node) -> Streaming<pb::WatchResponse> {
+fn create() -> pb::WatchRequest {
     let create = pb::WatchCreateRequest { key: "k".into(), prev_kv: true, ..Default::default() };
-    let asked = tokio_stream::iter([pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }]);
+    pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
+}
+
+async fn watch(node: &Node) -> Streaming<pb::WatchResponse> {
+    let asked = tokio_stream::iter([create()]);
     let mut client = pb::watch_client::WatchClient::new(node.channel.clone());
     let mut stream = client.watch(asked.chain(tokio_stream::pending())).await.unwrap().into_inner();
     assert!(next(&mut stream).await.created);
@@ -116,4 +122,39 @@ async fn a_watcher_is_told_that_a_leaders_store_is_compacted() {
     assert_eq!((ended.canceled, ended.compact_revision), (true, last));
     node.maintenance().defragment(pb::DefragmentRequest {}).await.unwrap();
     served.finish().await;
+}
+
+fn with_token<T>(token: &str, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("token", token.parse().unwrap());
+    request
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stream_whose_token_went_with_a_leaders_store_is_told_to_come_again() {
+    let cluster = Cluster::of_with(3, &["--snapshot-catchup-entries=5", "--bcrypt-cost=4"]).await;
+    let away = cluster.follower().await;
+    let (node, other) = (&cluster.nodes[away], &cluster.nodes[(away + 1) % 3]);
+    let mut auth = pb::auth_client::AuthClient::new(other.channel.clone());
+    let root = || "root".to_owned();
+    auth.user_add(pb::AuthUserAddRequest { name: root(), password: root(), ..Default::default() }).await.unwrap();
+    auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: root(), role: root() }).await.unwrap();
+    auth.auth_enable(pb::AuthEnableRequest {}).await.unwrap();
+    let login = auth.authenticate(pb::AuthenticateRequest { name: root(), password: root() });
+    let token = login.await.unwrap().into_inner().token;
+    let (ask, asked) = mpsc::channel(1);
+    let mut watches = pb::watch_client::WatchClient::new(node.channel.clone());
+    let mut stream = watches.watch(with_token(&token, ReceiverStream::new(asked))).await.unwrap().into_inner();
+    ask.send(create()).await.unwrap();
+    assert!(!next(&mut stream).await.canceled);
+
+    node.pause();
+    for _ in 0..MISSED {
+        other.kv().put(with_token(&token, pb::PutRequest { key: "other".into(), ..Default::default() })).await.unwrap();
+    }
+    auth.role_add(with_token(&token, pb::AuthRoleAddRequest { name: "new".to_owned() })).await.unwrap();
+    node.signal(Signal::SIGCONT);
+    node.home.logs("applied snapshot").await;
+    ask.send(create()).await.unwrap();
+    assert_eq!(stream.message().await.unwrap_err().code(), Code::Unavailable);
 }
