@@ -244,7 +244,7 @@ mod tests {
     #[test]
     fn every_bar_is_judged_by_the_median_ratio() {
         let good = table(&[
-            (Kind::Detcd, cell(3000.0, 1.0, 30.0)),
+            (Kind::Detcd, cell(3000.0, 1.0, 28.0)),
             (Kind::Etcd, cell(1000.0, 4.0, 90.0)),
             (Kind::Floor, cell(3500.0, 0.9, 25.0)),
         ]);
