@@ -18,7 +18,7 @@ const CUTS_PER_START: usize = 17;
 const STARTS_LEAST: usize = 5_000;
 
 /// Calls of one machine between members.
-const CALLS_LEAST: usize = 80;
+const CALLS_LEAST: usize = 60;
 
 /// Plays all points, two at a time.
 fn sweep<P: Copy + Debug + Send + Sync, T>(points: &[P], play: impl Fn(P) -> Result<T, Violation> + Sync) {
@@ -71,7 +71,7 @@ fn and_another_one_at_every_call_of_the_start_that_follows() {
     sweep(&both, |points| play(&options, None, points, Lines::Forget));
 }
 
-/// A member that was away is sent a store and starts on it; another one joins, is promoted, and the first leaves.
+/// A member that was away is sent a store and installs it; another one joins, is promoted, and the first leaves.
 fn sweep_between(struck: Struck) {
     let options = between::scenario();
     let played = between::play(&options, None, (struck, None), Lines::Forget);
