@@ -50,6 +50,9 @@ impl<'a> Watcher<'a> {
         loop {
             match self.receive().await {
                 Ok(response) if response.created && !response.canceled => {}
+                Ok(response) if !self.has_failed && is_for_its_token(&response) => {
+                    (self.responses, self.has_failed) = (None, true);
+                }
                 Ok(response) => return Ok(response),
                 Err(error) => {
                     (self.responses, self.has_failed) = (None, true);
@@ -106,6 +109,12 @@ impl<'a> Watcher<'a> {
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
         Ok(Responses(self.client.open(pb::WatchRequest::PATH, request).await?, PhantomData))
     }
+}
+
+/// Whether a watcher was refused because the client's token has ended since its login.
+fn is_for_its_token(response: &pb::WatchResponse) -> bool {
+    response.created
+        && response.cancel_reason.ends_with(status::status(status::rejected(Rejected::InvalidAuthToken)).message())
 }
 
 pub(crate) fn why_canceled(response: &pb::WatchResponse) -> CallError {
