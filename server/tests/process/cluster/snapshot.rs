@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use detcd_proto::etcdserverpb as pb;
 use nix::sys::signal::Signal;
@@ -16,6 +17,8 @@ use super::{Cluster, Node, PATIENCE};
 
 /// More than a leader sends to a member that does not answer.
 const MISSED: i64 = 700;
+/// Two kinds, in both directions, with two other members.
+const STREAMS: usize = 8;
 
 fn create() -> pb::WatchRequest {
     let create = pb::WatchCreateRequest { key: "k".into(), prev_kv: true, ..Default::default() };
@@ -49,9 +52,19 @@ async fn read_on(node: &Node, is_over: Arc<AtomicBool>) -> JoinHandle<()> {
     })
 }
 
+/// Pauses a member once its streams are open. Before that, what is posted to it gets lost, and its leader sends it a store of that early moment.
+async fn pause(node: &Node) {
+    let began = Instant::now();
+    while node.home.log().matches("established TCP streaming connection").count() < STREAMS {
+        assert!(began.elapsed() < PATIENCE, "{}", node.home.log());
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    node.pause();
+}
+
 /// Writes until the others have forgotten what a paused member needs, and answers the last revision.
 pub(super) async fn leave_behind(cluster: &Cluster, away: usize) -> i64 {
-    cluster.nodes[away].pause();
+    pause(&cluster.nodes[away]).await;
     let mut revision = 0;
     for number in 0..MISSED {
         revision = cluster.nodes[(away + 1) % 3].put("k", &number.to_string()).await;
@@ -79,7 +92,7 @@ impl Served {
         (Self { cluster, away, stream, is_over, reading }, revision)
     }
 
-    /// It took a store, no read has failed, and what it commits now is in the file that its next start opens.
+    /// It took a store, no read has failed, and after a kill it starts with all that the others have.
     async fn finish(self) {
         let Self { mut cluster, away, is_over, reading, .. } = self;
         let written = cluster.nodes[away].put("k", "last").await;
@@ -148,7 +161,7 @@ async fn a_stream_whose_token_went_with_a_leaders_store_is_told_to_come_again() 
     ask.send(create()).await.unwrap();
     assert!(!next(&mut stream).await.canceled);
 
-    node.pause();
+    pause(node).await;
     for _ in 0..MISSED {
         other.kv().put(with_token(&token, pb::PutRequest { key: "other".into(), ..Default::default() })).await.unwrap();
     }
