@@ -363,8 +363,10 @@ impl Host<Lmdb> for Process<'_> {
         &mut self,
         driver: impl Future<Output = T> + Send + 'static,
     ) -> tokio::task::JoinHandle<T> {
-        // Without a bell it is woken as any task is.
-        tokio::spawn(on_one_worker(driver, Bell::new(Arc::clone(self.shared.workers)).ok()))
+        let bell = Bell::new(Arc::clone(self.shared.workers)).inspect_err(
+            |error| tracing::warn!(%error, "cannot make an eventfd; single writes cost more processor time"),
+        );
+        tokio::spawn(on_one_worker(driver, bell.ok()))
     }
 
     async fn signal(&mut self) -> c_int {
