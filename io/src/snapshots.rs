@@ -73,3 +73,20 @@ pub struct StagedStore {
     /// What it was made of.
     pub received: ReceivedSnapshot,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_store_is_taken_over_at_a_time() {
+        let gauges = Arc::new(Gauges::default());
+        let begin = || InstallGuard::new(Arc::clone(&gauges));
+        let first = begin().expect("there is no other");
+        for _ in 0..2 {
+            assert!(begin().is_none(), "a refusal does not end the first one");
+        }
+        drop(first);
+        assert!(begin().is_some());
+    }
+}
