@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Takes the figures of a report of detcd-bench over into the tables of a page, for `make bench`:
 #   bench/figures.sh REPORT PAGE COMMIT
-# A row is filled if the report has figures of detcd and etcd for it, and else stays as it is; a new row needs only its name. All figures of a page are of one machine.
+# A row is filled if the report has figures of detcd and etcd for it, and else stays as it is; a new row needs only its name. The page names each machine by a letter.
 set -euo pipefail
 report=$1
 page=$2
@@ -9,14 +9,15 @@ page=$2
 machine=$(awk '/^## / { here = /Machine$/ } here && /^- / && ++found < 3 { printf "%s%s", comma, substr($0, 3); comma = ", " }' "$report")
 # Kernels keep a few MiB more or less for themselves.
 if [[ $machine =~ ([0-9]+)\ MiB ]]; then machine=${machine/"${BASH_REMATCH[0]}"/$(((BASH_REMATCH[1] + 512) / 1024)) GiB}; fi
-if ! grep -qxF "Machine: $machine." "$page"; then
-  echo "$page stays as it is: its figures are not from a machine with $machine. Those of this run are in $report." >&2
+letter=$(awk -v machine="$machine" '/^- Machine [A-Z]: / && substr($0, 14) == machine "." { print substr($3, 1, 1) }' "$page")
+if [ -z "$letter" ]; then
+  echo "$page stays as it is: it has no line \"- Machine X: $machine.\" The figures of this run are in $report." >&2
   exit
 fi
 
 new=$(mktemp)
 trap 'rm -f "$new"' EXIT
-awk -F '|' -v commit="$3" '
+awk -F '|' -v commit="$3 $letter" '
   function cell(n,  text) { text = $n; gsub(/^ +| +$/, "", text); return text }
   # Of a figure the median, without the range behind it.
   function take(name, figure, server, n,  text) {
