@@ -188,9 +188,31 @@ fn a_row_takes_more_of_a_step_than_a_key_without_one() {
         let mut read = detcd_core::mvcc::RangeRead::new(request, &ReadPoint::now(&store)).expect("readable");
         (1..).find(|_| read.advance(&store, 100) != Ok(Progress::More)).expect("it ends")
     };
-    // Four steps for the keys, and then four more, or one for every thirteen rows.
-    assert_eq!(steps(&RangeRequest { keys_only: true, ..range("key", "\0") }), 8);
-    assert_eq!(steps(&range("key", "\0")), 4 + 400_usize.div_ceil(13));
+    assert_eq!(steps(&RangeRequest { keys_only: true, ..range("key", "\0") }), 4);
+    assert_eq!(steps(&range("key", "\0")), 400_usize.div_ceil(13));
+    // All keys are picked before they are sorted.
+    let sorted = RangeRequest { sort_order: SortOrder::Descend, ..range("key", "\0") };
+    assert_eq!(steps(&sorted), 4 + 400_usize.div_ceil(13));
+}
+
+#[test]
+fn results_that_were_taken_on_the_way_and_the_reply_are_the_whole() {
+    let store = many(400);
+    for (sort_order, limit) in [(SortOrder::None, 0), (SortOrder::None, 150), (SortOrder::Descend, 150)] {
+        let request = RangeRequest { sort_order, limit, ..range("key", "\0") };
+        let mut read = detcd_core::mvcc::RangeRead::new(&request, &ReadPoint::now(&store)).expect("readable");
+        let mut taken = Vec::new();
+        let mut reply = loop {
+            match read.advance(&store, 100).expect("all rows are there") {
+                Progress::More => taken.extend(read.take_results()),
+                Progress::Done(reply) => break reply,
+                Progress::Rejected(why) => panic!("{why:?}"),
+            }
+        };
+        assert!(reply.kvs.len() <= 13, "no more than the last step has read");
+        reply.kvs.splice(..0, taken);
+        assert_eq!(Ok(reply), store.range(&request));
+    }
 }
 
 #[test]

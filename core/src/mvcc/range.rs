@@ -1,13 +1,14 @@
 //! Reading a range with every option, in slices.
 //!
-//! The index picks the keys; rows are read only for results that remain, unless the order is by value. With a limit, no
-//! more than twice as many candidates are held at once. etcd's rules that surprise: the count ignores limit and filters;
+//! The index picks the keys; rows are read only for results that remain, unless the order is by value. In the order of
+//! the keys each is a result as soon as it is picked; in another, with a limit, no more than twice as many candidates are held at once. etcd's rules that surprise: the count ignores limit and filters;
 //! "no order" with a target other than the key takes the first keys by key order and sorts only those; an answer of keys
 //! only, not ordered by value, comes from the index and therefore tells no lease.
 //!
 //! Invariant: all slices read at one point, and a compaction that removes rows from under it ends the read with
 //! `Compacted`.
 
+use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::cmp::Ordering;
 
@@ -53,12 +54,13 @@ pub struct RangeRead {
     options: Options,
     stage: Stage,
     after: Option<Bytes>,
-    picked: Vec<Picked>,
+    /// Candidates that wait to be sorted, or to be read.
+    picked: VecDeque<Picked>,
     /// How many keys passed the filters.
-    matched: u64,
+    matched: usize,
     count: i64,
     kvs: Vec<KeyValue>,
-    /// Bytes of keys and values in `kvs`.
+    /// Bytes of keys and values of all results so far.
     held_bytes: usize,
 }
 
@@ -136,7 +138,7 @@ impl RangeRead {
             options,
             stage: if request.count_only { Stage::Counting } else { Stage::Picking },
             after: None,
-            picked: Vec::new(),
+            picked: VecDeque::new(),
             matched: 0,
             count: 0,
             kvs: Vec::new(),
@@ -148,6 +150,11 @@ impl RangeRead {
     #[must_use]
     pub const fn held_bytes(&self) -> usize {
         self.held_bytes
+    }
+
+    /// The results so far, which the reply then leaves out. They count only if the read comes to its end.
+    pub fn take_results(&mut self) -> Vec<KeyValue> {
+        core::mem::take(&mut self.kvs)
     }
 
     /// Looks at up to `budget` entries of the index. A row costs as much as several of them.
@@ -170,7 +177,7 @@ impl RangeRead {
                 }
                 Stage::Reading => self.read(view, &mut budget)?,
             }
-            if self.stage == Stage::Reading && self.is_read() {
+            if self.stage == Stage::Reading && self.picked.is_empty() {
                 return Ok(Progress::Done(self.reply()));
             }
         }
@@ -183,39 +190,40 @@ impl RangeRead {
             *budget -= 1;
             if let Some(facts) = view.key_at(&self.span.key, self.at) {
                 let key = KeyAt { key: self.span.key.clone(), facts };
-                self.take(view, key)?;
+                self.take(view, key, budget)?;
             }
             self.arrange();
             self.stage = Stage::Reading;
             return Ok(());
         }
         let enough = self.options.picks_max();
-        let keys_max = enough.map_or(*budget, |enough| (enough - self.picked.len()).min(*budget));
+        let affordable = budget.div_ceil(if self.options.sort.is_none() { self.options.result_cost() } else { 1 });
+        let keys_max = enough.map_or(affordable, |enough| (enough - self.matched).min(affordable));
         let scan = Scan { span: &self.span, at: self.at, after: self.after.as_deref(), keys_max, visits_max: *budget };
         let chunk = view.keys(&scan);
         *budget = budget.saturating_sub(chunk.visited.max(1));
         for key in chunk.keys {
-            self.take(view, key)?;
+            self.take(view, key, budget)?;
         }
         self.after = chunk.resume;
         if self.after.is_none() {
             self.arrange();
             self.stage = Stage::Reading;
-        } else if enough.is_some_and(|enough| enough <= self.picked.len()) {
+        } else if enough.is_some_and(|enough| enough <= self.matched) {
             self.stage = Stage::Counting;
         }
         Ok(())
     }
 
     /// Counts one key, and keeps it if it may be a result.
-    fn take<V: View>(&mut self, view: &V, key: KeyAt) -> Result<(), V::Fault> {
+    fn take<V: View>(&mut self, view: &V, key: KeyAt, budget: &mut usize) -> Result<(), V::Fault> {
         self.count += 1;
         if !self.options.filters.pass(&key) {
             return Ok(());
         }
         self.matched += 1;
         let Options { limit, sort, values, .. } = &self.options;
-        if sort.is_none() && limit.is_some_and(|limit| limit < self.picked.len()) {
+        if sort.is_none() && limit.is_some_and(|limit| limit < self.matched) {
             return Ok(()); // beyond the limit in the order of the keys
         }
         let mut picked = Picked { key, value: Bytes::new(), lease: LeaseId(0) };
@@ -223,8 +231,11 @@ impl RangeRead {
             let row = view.row(picked.key.facts.modified)?;
             (picked.value, picked.lease) = (row.value, row.lease);
         }
-        self.picked.push(picked);
-        if let (Some(limit), Some(_), None) = (*limit, sort, self.options.picks_max())
+        if sort.is_none() {
+            return self.add_result(view, picked, budget);
+        }
+        self.picked.push_back(picked);
+        if let (Some(limit), None) = (*limit, self.options.picks_max())
             && self.picked.len() >= limit.saturating_mul(2).max(PICKED_BEFORE_PRUNING)
         {
             self.arrange();
@@ -235,7 +246,7 @@ impl RangeRead {
     /// Sorts the candidates and drops those beyond the limit. Equal ones stay in key order.
     fn arrange(&mut self) {
         if let Some(sort) = self.options.sort {
-            self.picked.sort_by(|left, right| sort.compare(left, right));
+            self.picked.make_contiguous().sort_by(|left, right| sort.compare(left, right));
         }
         if let Some(limit) = self.options.limit {
             self.picked.truncate(limit);
@@ -258,39 +269,36 @@ impl RangeRead {
         self.after.is_none()
     }
 
-    /// Makes results of the candidates, reading their rows if need be.
+    /// Makes results of the sorted candidates.
     fn read<V: View>(&mut self, view: &V, budget: &mut usize) -> Result<(), V::Fault> {
-        if self.kvs.capacity() == 0 {
-            self.kvs.reserve_exact(self.picked.len());
-        }
-        while !self.is_read() && *budget > 0 {
-            let cost = if self.options.values == Values::Remaining { ROW_COST } else { 1 };
-            *budget = budget.saturating_sub(cost);
-            let Picked { key: KeyAt { key, facts }, value, lease } = &self.picked[self.kvs.len()];
-            let kv = match self.options.values {
-                Values::Remaining => view.row(facts.modified)?,
-                Values::Never | Values::Candidates | Values::CandidatesThenDropped => {
-                    let (created, modified, version) = (facts.created, facts.modified.main, facts.version);
-                    let kept = self.options.values == Values::Candidates;
-                    let value = if kept { value.clone() } else { Bytes::new() };
-                    KeyValue { key: key.clone(), created, modified, version, value, lease: *lease }
-                }
-            };
-            self.held_bytes += kv.key.len() + kv.value.len();
-            self.kvs.push(kv);
+        while *budget > 0
+            && let Some(picked) = self.picked.pop_front()
+        {
+            self.add_result(view, picked, budget)?;
         }
         Ok(())
     }
 
-    const fn is_read(&self) -> bool {
-        self.kvs.len() == self.picked.len()
+    /// Makes a result of a candidate, reading its row if need be.
+    fn add_result<V: View>(&mut self, view: &V, picked: Picked, budget: &mut usize) -> Result<(), V::Fault> {
+        *budget = budget.saturating_sub(self.options.result_cost());
+        let Picked { key: KeyAt { key, facts }, value, lease } = picked;
+        let kv = match self.options.values {
+            Values::Remaining => view.row(facts.modified)?,
+            Values::Never | Values::Candidates | Values::CandidatesThenDropped => {
+                let (created, modified, version) = (facts.created, facts.modified.main, facts.version);
+                let value = if self.options.values == Values::Candidates { value } else { Bytes::new() };
+                KeyValue { key, created, modified, version, value, lease }
+            }
+        };
+        self.held_bytes += kv.key.len() + kv.value.len();
+        self.kvs.push(kv);
+        Ok(())
     }
 
     fn reply(&mut self) -> RangeReply {
-        let more = self.options.limit.is_some_and(|limit| (limit as u64) < self.matched);
-        let kvs = core::mem::take(&mut self.kvs);
-        self.picked = Vec::new();
-        RangeReply { revision: self.revision, kvs, more, count: self.count }
+        let more = self.options.limit.is_some_and(|limit| limit < self.matched);
+        RangeReply { revision: self.revision, kvs: self.take_results(), more, count: self.count }
     }
 }
 
@@ -319,6 +327,11 @@ impl Options {
         let limit = if request.limit > 0 { Some(usize::try_from(request.limit).unwrap_or(usize::MAX)) } else { None };
         let first_by_key = validate::in_key_order(request) && filters == Filters::OFF;
         Self { limit, sort: Sort::of(sort_target, sort_order), filters, values, first_by_key }
+    }
+
+    /// What a result takes of a step's budget.
+    fn result_cost(&self) -> usize {
+        if self.values == Values::Remaining { ROW_COST } else { 1 }
     }
 
     /// After how many candidates the picking ends: one more than the limit, to sort among, if the order does not matter.

@@ -24,7 +24,7 @@ use super::stream_chunk::ChunkSize;
 use crate::auth::{Caller, Permit};
 use crate::context::{ServerContext, respond};
 use crate::quota::Cost;
-use crate::respond::chunked_range::{AcceptsChunks, ChunkedRange};
+use crate::respond::chunked_range::{AcceptsChunks, Pieces};
 use crate::respond::reply::{ReplyBuilder, key_value, range_response};
 use crate::status;
 use crate::timeline::Phase;
@@ -154,11 +154,12 @@ impl<B: Backend> Kv for KvService<B> {
         let request = request::range(request.into_inner());
         validate::range(&request).map_err(refuse)?;
         self.member.admit(&caller, Action::Range(&request)).await?;
-        let (reply, replier) = self.member.range(&caller, &request).await?;
+        let mut pieces = Pieces::default();
+        let (reply, replier) = self.member.range(&caller, &request, takes_pieces.then_some(&mut pieces)).await?;
         let mut response = range_response(reply);
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         response.header = Some(self.member.header(revision));
-        let pieces = if takes_pieces { ChunkedRange::of(&mut response) } else { None };
+        let pieces = pieces.finish(&mut response)?;
         let mut response = replier.respond(response);
         if let Some(pieces) = pieces {
             response.extensions_mut().insert(pieces);

@@ -258,7 +258,7 @@ impl<B: Backend> Owners<B> {
         caller: &Caller,
         request: pb::RangeRequest,
     ) -> Result<(Option<KeyValue>, i64), Status> {
-        let (reply, _) = self.member.range(caller, &request::range(request)).await?;
+        let (reply, _) = self.member.range(caller, &request::range(request), None).await?;
         Ok((reply.kvs.into_iter().next(), reply.revision))
     }
 

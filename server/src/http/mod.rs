@@ -250,7 +250,7 @@ const fn alarm_name(kind: AlarmKind) -> &'static str {
 async fn probe<B: Backend>(member: &ServerContext<B>, serializable: bool) -> Result<(), String> {
     let key = bytes::Bytes::from_static(b"\0");
     let request = RangeRequest { key, limit: 1, keys_only: true, serializable, ..Default::default() };
-    member.range(&Caller::MEMBER, &request).await.map(drop).map_err(|status| status.message().to_owned())
+    member.range(&Caller::MEMBER, &request, None).await.map(drop).map_err(|status| status.message().to_owned())
 }
 
 /// The checks of `/livez` and `/readyz`.

@@ -1,22 +1,21 @@
-//! A large answer to a range, encoded piece by piece as its client takes it.
+//! A large answer to a range, encoded piece by piece as it is read.
 //!
-//! Encoded at once, ten megabytes would keep a thread of the runtime from everybody else, and be in memory twice. Protobuf's fields follow each other: the pieces'
+//! Gathered and encoded at once, a million keys would keep a thread of the runtime from everybody else, and be in memory twice. Protobuf's fields follow each other: the pieces'
 //! bytes are the message's.
 
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::vec;
 
-use bytes::{BufMut as _, Bytes, BytesMut};
-use detcd_proto::etcdserverpb::{RangeResponse, ResponseHeader};
+use bytes::{BufMut as _, Bytes};
+use detcd_proto::etcdserverpb::RangeResponse;
 use detcd_proto::mvccpb::KeyValue;
 use prost::Message as _;
+use tonic::Status;
 
 /// Keys and values of a piece: it ends with the first that reaches beyond.
 const PIECE_BYTES: usize = 64 * 1024;
-/// Answers with less than that are encoded at once.
-const LEAST_BYTES: usize = 2 * PIECE_BYTES;
-/// One byte that says that nothing is compressed, and four for the length.
-const PREFIX_BYTES: usize = 5;
+/// Answers with fewer bytes of keys and values are encoded at once.
+pub const LEAST_BYTES: usize = 2 * PIECE_BYTES;
 
 /// In the extensions of a request: whoever sends its answer can send [`ChunkedRange`].
 #[derive(Clone, Copy, Debug)]
@@ -24,66 +23,72 @@ pub struct AcceptsChunks;
 
 /// In the extensions of a response: what is to be sent in place of its message. It is taken once; clones share what is left.
 #[derive(Clone, Debug)]
-pub struct ChunkedRange(Arc<Mutex<Rest>>);
+pub struct ChunkedRange(Arc<Mutex<VecDeque<Bytes>>>);
 
-/// What is not encoded yet.
-#[derive(Debug)]
-struct Rest {
-    /// The length of the whole message, until it was told.
-    length: Option<u32>,
-    header: Option<ResponseHeader>,
-    kvs: vec::IntoIter<KeyValue>,
-    more: bool,
-    count: i64,
+/// The first keys and values of an answer, encoded.
+#[derive(Debug, Default)]
+pub struct Pieces {
+    encoded: VecDeque<Bytes>,
+    bytes: usize,
+}
+
+impl Pieces {
+    /// Adds the next keys and values.
+    pub fn extend(&mut self, kvs: impl IntoIterator<Item = KeyValue>) {
+        let (mut piece, mut bytes) = (RangeResponse::default(), 0);
+        for pair in kvs {
+            bytes += pair.key.len() + pair.value.len();
+            piece.kvs.push(pair);
+            if PIECE_BYTES <= bytes {
+                self.push(&std::mem::take(&mut piece));
+                bytes = 0;
+            }
+        }
+        self.push(&piece);
+    }
+
+    fn push(&mut self, piece: &RangeResponse) {
+        let encoded = piece.encode_to_vec();
+        self.bytes += encoded.len();
+        if !encoded.is_empty() {
+            self.encoded.push_back(encoded.into());
+        }
+    }
+
+    /// Takes over the rest of the answer, which is left empty. `None`: there are no pieces, and `rest` is all of it.
+    ///
+    /// # Errors
+    /// It is too long for any message.
+    pub fn finish(mut self, rest: &mut RangeResponse) -> Result<Option<ChunkedRange>, Status> {
+        if self.encoded.is_empty() {
+            return Ok(None);
+        }
+        let RangeResponse { header, kvs, more, count } = std::mem::take(rest);
+        self.extend(kvs);
+        self.push(&RangeResponse { more, count, ..RangeResponse::default() });
+        let head = RangeResponse { header, ..RangeResponse::default() }.encode_to_vec();
+        let bytes = head.len() + self.bytes;
+        let too_long = |_| Status::resource_exhausted(format!("grpc: message too large ({bytes} bytes)"));
+        // One byte says that nothing is compressed.
+        let mut first = vec![0];
+        first.put_u32(u32::try_from(bytes).map_err(too_long)?);
+        first.extend(head);
+        self.encoded.push_front(first.into());
+        Ok(Some(ChunkedRange(Arc::new(Mutex::new(self.encoded)))))
+    }
 }
 
 impl ChunkedRange {
-    /// Takes a large answer over; what remains of it is empty. `None`: it is small, or too long for any message.
-    pub fn of(response: &mut RangeResponse) -> Option<Self> {
-        let length = u32::try_from(response.encoded_len()).ok()?;
-        if (length as usize) < LEAST_BYTES {
-            return None;
-        }
-        let RangeResponse { header, kvs, more, count } = std::mem::take(response);
-        Some(Self(Arc::new(Mutex::new(Rest { length: Some(length), header, kvs: kvs.into_iter(), more, count }))))
-    }
-
     /// The next bytes of the message with its prefix.
     #[must_use]
     pub fn next(&self) -> Option<Bytes> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).next()
-    }
-}
-
-impl Rest {
-    fn next(&mut self) -> Option<Bytes> {
-        let length = self.length.take();
-        if length.is_none() && self.kvs.len() == 0 {
-            return None;
-        }
-        let mut piece = RangeResponse { header: self.header.take(), ..RangeResponse::default() };
-        let mut bytes = 0;
-        while bytes < PIECE_BYTES
-            && let Some(pair) = self.kvs.next()
-        {
-            bytes += pair.key.len() + pair.value.len();
-            piece.kvs.push(pair);
-        }
-        if self.kvs.len() == 0 {
-            (piece.more, piece.count) = (self.more, self.count);
-        }
-        let mut encoded = BytesMut::with_capacity(PREFIX_BYTES + piece.encoded_len());
-        if let Some(length) = length {
-            encoded.put_u8(0);
-            encoded.put_u32(length);
-        }
-        piece.encode(&mut encoded).expect("a buffer that grows has room");
-        Some(encoded.freeze())
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).pop_front()
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use detcd_proto::etcdserverpb::ResponseHeader;
     use proptest::collection::vec;
     use proptest::prelude::*;
 
@@ -101,14 +106,24 @@ mod tests {
         vec(pair, 0..40)
     }
 
+    #[test]
+    fn what_no_message_can_hold_is_refused() {
+        let pieces = Pieces { encoded: [Bytes::from("as if")].into(), bytes: 1 << 32 };
+        let refused = pieces.finish(&mut RangeResponse::default()).unwrap_err();
+        assert_eq!(refused.code(), tonic::Code::ResourceExhausted);
+    }
+
     proptest! {
         #[test]
-        fn pieces_are_the_message(kvs in pairs(), revision in any::<i64>(), more in any::<bool>(), count in 0..9_i64) {
+        fn pieces_are_the_message(kvs in pairs(), early in 0..40_usize, revision: i64, more: bool, count in 0..9_i64) {
             let header = Some(ResponseHeader { revision, ..ResponseHeader::default() });
             let whole = RangeResponse { header, kvs, more, count };
             let mut response = whole.clone();
-            let Some(pieces) = ChunkedRange::of(&mut response) else {
-                prop_assert!(whole.encoded_len() < LEAST_BYTES && response == whole);
+            let (mut pieces, early) = (Pieces::default(), early.min(whole.kvs.len()));
+            pieces.extend(response.kvs.drain(..early / 2));
+            pieces.extend(response.kvs.drain(..early - early / 2));
+            let Some(pieces) = pieces.finish(&mut response).unwrap() else {
+                prop_assert!(early == 0 && response == whole);
                 return Ok(());
             };
             let largest = whole.kvs.iter().map(KeyValue::encoded_len).max().unwrap_or(0);
@@ -117,7 +132,7 @@ mod tests {
                 prop_assert!(piece.len() <= 2 * PIECE_BYTES + largest);
                 sent.extend_from_slice(&piece);
             }
-            let (prefix, message) = sent.split_at(PREFIX_BYTES);
+            let (prefix, message) = sent.split_at(5);
             prop_assert_eq!(prefix, [&[0][..], &(message.len() as u32).to_be_bytes()].concat());
             prop_assert_eq!(message, whole.encode_to_vec());
         }

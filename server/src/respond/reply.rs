@@ -23,6 +23,7 @@ use tonic::{Response, Status};
 
 use crate::auth::Caller;
 use crate::context::ServerContext;
+use crate::respond::chunked_range::{LEAST_BYTES, Pieces};
 use crate::respond::reply_budget::{BudgetExhausted, ReplyPermit};
 use crate::status;
 use crate::timeline::Phase;
@@ -78,20 +79,31 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
         &self.view
     }
 
-    /// Runs a range to its end.
+    /// Runs a range to its end. If it is large and there are `pieces`, its results go there instead of into the reply.
     ///
     /// # Errors
     /// The revision was compacted meanwhile, or the machine failed.
-    pub async fn range(&mut self, mut read: RangeRead) -> Result<RangeReply, Status> {
+    pub async fn range(&mut self, mut read: RangeRead, mut pieces: Option<&mut Pieces>) -> Result<RangeReply, Status> {
         add(&self.member.store().stats().ranges, 1);
         let before = self.held_bytes;
         loop {
             let progress = read.advance(&self.view, limits::READ_KEYS_PER_TURN);
             self.hold(before + read.held_bytes()).await?;
+            let large = pieces.as_deref_mut().filter(|_| LEAST_BYTES <= read.held_bytes());
             match progress.map_err(|fault| self.member.fail(fault))? {
-                Progress::Done(reply) => return Ok(reply),
+                Progress::Done(mut reply) => {
+                    if let Some(pieces) = large {
+                        pieces.extend(reply.kvs.drain(..).map(key_value));
+                    }
+                    return Ok(reply);
+                }
                 Progress::Rejected(why) => return Err(status::status(status::rejected(why))),
-                Progress::More => tokio::task::yield_now().await,
+                Progress::More => {
+                    if let Some(pieces) = large {
+                        pieces.extend(read.take_results().into_iter().map(key_value));
+                    }
+                    tokio::task::yield_now().await;
+                }
             }
         }
     }
@@ -105,7 +117,7 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
     /// A range at its point, as part of a transaction: its header has only a revision.
     async fn range_at(&mut self, at: &RangeAt) -> Result<pb::RangeResponse, Status> {
         let read = RangeRead::new(&at.request, &at.point).map_err(|why| status::status(status::rejected(why)))?;
-        let mut response = range_response(self.range(read).await?);
+        let mut response = range_response(self.range(read, None).await?);
         let revision = response.header.take().map_or(0, |header| header.revision);
         response.header = revision_header(revision);
         Ok(response)
@@ -171,7 +183,7 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
 }
 
 impl<B: Backend> ServerContext<B> {
-    /// Answers a range that was checked, and counts it. The replier holds the room of what it answers.
+    /// Answers a range that was checked, and counts it. The replier holds the room of what it answers. `pieces` as in [`ReplyBuilder::range`].
     ///
     /// # Errors
     /// No leader in time, no right to these keys, a revision that is not there, or the machine failed.
@@ -179,9 +191,10 @@ impl<B: Backend> ServerContext<B> {
         &self,
         caller: &Caller,
         request: &RangeRequest,
+        pieces: Option<&mut Pieces>,
     ) -> Result<(RangeReply, ReplyBuilder<'_, B>), Status> {
         let asked = Instant::now();
-        let answered = self.range_uncounted(caller, request).await;
+        let answered = self.range_uncounted(caller, request, pieces).await;
         let took = asked.elapsed();
         self.counters().ranges.observe(answered.is_ok(), took);
         self.store().stats().slow.look_at(took, || slow::range(&request.key, &request.range_end));
@@ -200,6 +213,7 @@ impl<B: Backend> ServerContext<B> {
         &self,
         caller: &Caller,
         request: &RangeRequest,
+        pieces: Option<&mut Pieces>,
     ) -> Result<(RangeReply, ReplyBuilder<'_, B>), Status> {
         let _pin = self.until_readable(caller, request.serializable).await?;
         let permit = self.permit(caller, Action::Range(request)).await?;
@@ -212,7 +226,7 @@ impl<B: Backend> ServerContext<B> {
             point.at = Revision::end_of(point.revision);
         }
         let read = match RangeRead::new(request, &point) {
-            Ok(read) => replier.range(read).await,
+            Ok(read) => replier.range(read, pieces).await,
             Err(why) => Err(status::status(status::rejected(why))),
         };
         self.store().stats().range.observe(read.is_ok(), began.elapsed());

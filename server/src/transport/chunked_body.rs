@@ -54,6 +54,7 @@ impl HttpBody for ChunkedBody {
 mod tests {
     use detcd_proto::etcdserverpb::RangeResponse;
     use detcd_proto::mvccpb::KeyValue;
+    use detcd_server::respond::chunked_range::Pieces;
     use http_body_util::BodyExt as _;
 
     use super::*;
@@ -61,8 +62,9 @@ mod tests {
     #[tokio::test]
     async fn a_body_is_the_pieces_and_then_the_status() {
         let pair = KeyValue { value: vec![b'v'; 50_000].into(), ..KeyValue::default() };
-        let mut large = RangeResponse { kvs: vec![pair; 9], count: 9, ..RangeResponse::default() };
-        let pieces = ChunkedRange::of(&mut large).expect("it is large");
+        let mut pieces = Pieces::default();
+        pieces.extend(vec![pair; 9]);
+        let pieces = pieces.finish(&mut RangeResponse::default()).expect("it fits").expect("it has pieces");
         let mut response = Response::new(Body::from("what stands for it"));
         response.extensions_mut().insert(pieces);
         let mut body = in_pieces(response).into_body();
@@ -74,7 +76,7 @@ mod tests {
             }
         };
         assert_eq!(trailers.get("grpc-status").map(HeaderValue::as_bytes), Some(&b"0"[..]));
-        assert!(5 == pieces && 9 * 50_000 < bytes, "{pieces} pieces of {bytes} bytes");
+        assert!(6 == pieces && 9 * 50_000 < bytes, "{pieces} pieces of {bytes} bytes");
         assert!(body.frame().await.is_none());
     }
 
