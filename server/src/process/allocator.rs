@@ -6,12 +6,11 @@
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Whether this process gets huge pages for what it touches from now on. The system clears each one whole at its first byte and keeps it while any of it is in use. While a store is loaded that
-/// takes more time and memory than it is worth: most of the system's part of a start went into clearing. For the buffers of requests, which are used again and again, they save
-/// a twentieth to a tenth of the processor.
-pub(crate) fn let_huge_pages(are_wanted: bool) {
+/// Keeps huge pages from this process. The system clears each one whole at its first byte, which on a virtual machine takes milliseconds, and whoever waits for that thread waits with it. A member
+/// whose memory grows, for a large answer or a log that a follower misses, would stall again and again.
+pub(crate) fn refuse_huge_pages() {
     // A system that knows no such pages has nothing to refuse.
-    let _ = nix::sys::prctl::set_thp_disable(!are_wanted);
+    let _ = nix::sys::prctl::set_thp_disable(true);
 }
 
 /// Gives back to the system what this thread freed and the allocator keeps for its next wishes. Worth it after a load, which gathers and sorts in buffers that nothing later needs.

@@ -103,6 +103,7 @@ struct Shared<'a> {
 
 /// Runs a member until a signal or a failure ends it.
 pub(crate) fn run(config: &Config, told: &Told, info: &ProcessInfo) -> Result<Ended<c_int>, Failure> {
+    allocator::refuse_huge_pages();
     descriptors::raise_limit();
     times::configure(config.raft.timeouts);
     let manager = &ServiceManager::find().map_err(Failure::Process)?;
@@ -113,7 +114,6 @@ pub(crate) fn run(config: &Config, told: &Told, info: &ProcessInfo) -> Result<En
     let mut ports = runtime.block_on(Ports::open(config)).inspect_err(|_| {
         counters.change(StartCounters::on_listener_failure);
     })?;
-    allocator::let_huge_pages(false);
     let asked = runtime.block_on(looked_up(config, &mut ports)).map_err(|error| {
         counters.change(|journal| {
             journal.on_bootstrap_error(error.reason());
@@ -134,7 +134,6 @@ pub(crate) fn run(config: &Config, told: &Told, info: &ProcessInfo) -> Result<En
     tell_notices(&booted, &info.log);
     check_mode(&config.data.places.data_dir);
     allocator::give_back();
-    allocator::let_huge_pages(true);
     manager.enter(Stage::Starting("waiting for more than half of the voters"));
     let _living = told.living();
     let (ended, threads) = runtime.block_on(live_on(config, shared, booted, ports, (counters, began)))?;

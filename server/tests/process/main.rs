@@ -254,6 +254,14 @@ async fn a_damaged_log_is_named_with_its_place_and_left_alone() {
     assert_eq!(std::fs::read(&path).unwrap(), bytes, "a damaged log is not written to");
 }
 
+#[tokio::test]
+async fn a_member_that_serves_gets_no_huge_pages() {
+    let directory = tempfile::tempdir().unwrap();
+    let (member, _client) = Home::new(directory.path()).start().await;
+    let status = std::fs::read_to_string(format!("/proc/{}/status", member.id())).unwrap();
+    assert!(!status.contains("THP_enabled:\t1"), "{status}");
+}
+
 /// Several megabytes leave in pieces: to the client they are one message, also when it asks on one connection for several at once, or goes away in the middle.
 #[tokio::test]
 async fn large_ranges_arrive_whole() {
