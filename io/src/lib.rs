@@ -26,6 +26,7 @@ pub mod snap;
 pub mod snapshots;
 pub mod stats;
 pub mod store;
+pub mod turn;
 pub mod wal;
 pub mod workers;
 

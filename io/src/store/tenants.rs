@@ -19,6 +19,7 @@ use super::{ReadView, Store};
 use crate::codec::quota;
 use crate::fault::Fault;
 use crate::stats::slow::excerpt;
+use crate::turn;
 
 /// Rows that are read in one turn, of apply or of a count.
 const ROWS_MAX: usize = 256;
@@ -177,7 +178,7 @@ impl<B: Backend> Store<B> {
     async fn count_tenant(&self, count: &Count) -> Result<(), Fault> {
         let (mut found, mut after) = (Usage::default(), None);
         loop {
-            tokio::task::yield_now().await;
+            turn::end().await;
             let step = self.view().step(&count.prefix, count.revision, after.as_deref(), |kv| {
                 if !kv.key.starts_with(QUOTAS) {
                     found = found + Usage::of(&kv.key, &kv.value);

@@ -19,6 +19,7 @@ use crate::store::backend::Backend;
 use crate::store::buckets::RevisionKey;
 use crate::store::compaction::{Due, READERS_PATIENCE, READERS_PAUSE};
 use crate::store::hash::{HashKeys, Hashed, KeysHash};
+use crate::turn;
 
 /// Keys looked at, or rows found, per step: the index is locked that long, and for one key to its end.
 const WORK_PER_STEP: usize = 500;
@@ -170,7 +171,7 @@ impl<B: Backend> Compactor<B> {
                 return (resume, is_done);
             }
             from = resume;
-            tokio::task::yield_now().await;
+            turn::end().await;
         }
     }
 

@@ -9,6 +9,7 @@ use detcd_io::limits;
 use detcd_io::store::Store;
 use detcd_io::store::backend::Backend;
 use detcd_io::store::hash::{HashKeys, Hashed, KeysHash};
+use detcd_io::turn;
 
 use super::verdict::Seen;
 use crate::cluster::forward::{ForwardError, HashTold};
@@ -36,7 +37,7 @@ async fn hash<B: Backend>(begin: impl Fn() -> Result<HashKeys<B>, NotHashed>) ->
     loop {
         match hashing.advance(limits::READ_KEYS_PER_TURN).map_err(NotHashed::Fault)? {
             Hashed::Done(hashed) => return Ok(hashed),
-            Hashed::More => tokio::task::yield_now().await,
+            Hashed::More => turn::end().await,
             Hashed::Overtaken => hashing = begin()?,
         }
     }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use detcd_core::ids::MemberId;
 use detcd_io::store::backend::Backend;
 use detcd_io::store::history::{ChunkSize, HistoryRead, Step};
+use detcd_io::turn;
 
 use super::hashes;
 use crate::context::ServerContext;
@@ -61,7 +62,7 @@ async fn keys_at<B: Backend>(member: &ServerContext<B>, revision: i64) -> Option
     let mut reading = HistoryRead::new(member.store(), revision, revision, ChunkSize { rows: ROWS, bytes: usize::MAX });
     loop {
         match reading.advance().map_err(|fault| member.fail(fault)).ok()? {
-            Step::More => tokio::task::yield_now().await,
+            Step::More => turn::end().await,
             Step::Compacted => return None,
             Step::Done(chunk) => {
                 let keys = || chunk.changes.iter().map(|change| &change.kv.key);

@@ -14,6 +14,7 @@ use detcd_io::stats::add;
 use detcd_io::stats::ops::Operations;
 use detcd_io::store::backend::Backend;
 use detcd_io::store::compaction::Pin;
+use detcd_io::turn;
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::etcdserverpb::kv_server::Kv;
 use tokio::sync::mpsc;
@@ -118,7 +119,7 @@ impl<B: Backend> KvService<B> {
         loop {
             let step = application.advance(&view, limits::READ_KEYS_PER_TURN);
             match step.map_err(|fault| self.member.fail(fault))? {
-                Step::More => tokio::task::yield_now().await,
+                Step::More => turn::end().await,
                 Step::Done(outcome) => {
                     assert!(outcome.writes.is_empty(), "a read-only transaction writes nothing");
                     return match outcome.reply.map_err(refuse)? {
@@ -254,7 +255,7 @@ async fn stream_range<B: Backend>(
         // Taken anew for each turn: a slow client holds no compaction up.
         let progress = read.advance(&member.store().view(), size.keys(), limits::READ_KEYS_PER_TURN);
         match progress.map_err(|fault| member.fail(fault))? {
-            Progress::More => tokio::task::yield_now().await,
+            Progress::More => turn::end().await,
             Progress::Rejected(why) => return Err(refuse(why)),
             Progress::Done(chunk) => {
                 member.recheck(permit)?;

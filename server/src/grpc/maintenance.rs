@@ -12,6 +12,7 @@ use detcd_io::limits;
 use detcd_io::mutants::mutated;
 use detcd_io::store::backend::Backend;
 use detcd_io::store::hash::HashAll;
+use detcd_io::turn;
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::etcdserverpb::maintenance_server::Maintenance;
 use tokio::sync::mpsc;
@@ -144,7 +145,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         let hash = loop {
             match hashing.advance(limits::READ_KEYS_PER_TURN).map_err(|fault| self.member.fail(fault))? {
                 Some(hash) => break hash,
-                None => tokio::task::yield_now().await,
+                None => turn::end().await,
             }
         };
         self.member.counters().maintenance.hashes.observe(began.elapsed());

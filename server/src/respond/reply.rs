@@ -17,6 +17,7 @@ use detcd_io::stats::{add, slow};
 use detcd_io::store::ReadView;
 use detcd_io::store::backend::Backend;
 use detcd_io::store::compaction::Pin;
+use detcd_io::turn;
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::mvccpb;
 use tonic::{Response, Status};
@@ -102,7 +103,7 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
                     if let Some(pieces) = large {
                         pieces.extend(read.take_results().into_iter().map(key_value));
                     }
-                    tokio::task::yield_now().await;
+                    turn::end().await;
                 }
             }
         }
@@ -148,7 +149,7 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
         let mut prev_kvs = Vec::with_capacity(reply.prev.len());
         for (count, prev) in reply.prev.iter().enumerate() {
             if count % limits::READ_KEYS_PER_TURN == limits::READ_KEYS_PER_TURN - 1 {
-                tokio::task::yield_now().await;
+                turn::end().await;
             }
             let kv = self.prev(*prev)?;
             self.hold(self.held_bytes + kv.key.len() + kv.value.len()).await?;

@@ -6,6 +6,7 @@ use std::task::{Context, Poll};
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::http::{HeaderMap, HeaderValue, Response};
+use detcd_io::turn;
 use detcd_server::respond::chunked_range::ChunkedRange;
 use http_body::Frame;
 
@@ -31,6 +32,7 @@ impl HttpBody for ChunkedBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         if std::mem::take(&mut self.rests) {
+            turn::yield_processor();
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
