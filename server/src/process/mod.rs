@@ -1,5 +1,6 @@
 //! What only the process does: threads, signals, memory, descriptors, the service manager.
 
+mod alarm;
 pub(crate) mod allocator;
 pub(crate) mod descriptors;
 pub(crate) mod failure;

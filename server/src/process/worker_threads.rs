@@ -9,15 +9,11 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::thread::{self, JoinHandle, Thread, available_parallelism};
-use std::time::Duration;
+use std::thread::{self, JoinHandle, available_parallelism};
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// Between two looks at workers of which one is at work: how long nobody may look for news.
-const LOOK: Duration = Duration::from_millis(20);
-/// Between two looks while all of them rest. So an idle member has few of them, and nobody has to wake whoever looks.
-const LOOK_AT_REST: Duration = Duration::from_millis(100);
+use super::alarm::Alarm;
 
 thread_local! {
     static IS_WORKER: Cell<bool> = const { Cell::new(false) };
@@ -32,12 +28,12 @@ pub(crate) fn is_worker() -> bool {
 pub(crate) struct Workers {
     runtime: Runtime,
     seen: Arc<Activity>,
-    watcher: Thread,
 }
 
 /// What is seen of the workers.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Activity {
+    alarm: Alarm,
     count: u64,
     /// How often one had nothing to do and went to look for news, or to sleep.
     rests: AtomicU64,
@@ -50,6 +46,16 @@ impl Activity {
     /// Whether one works on something.
     pub(crate) fn is_any_at_work(&self) -> bool {
         self.rests.load(SeqCst) < self.count + self.returns.load(SeqCst)
+    }
+
+    fn on_rest(&self) {
+        self.rests.fetch_add(1, SeqCst);
+        self.alarm.clear_unless(|| self.is_any_at_work());
+    }
+
+    fn on_return(&self) {
+        self.returns.fetch_add(1, SeqCst);
+        self.alarm.set();
     }
 }
 
@@ -64,7 +70,7 @@ impl Deref for Workers {
 impl Drop for Workers {
     fn drop(&mut self) {
         self.seen.is_over.store(true, SeqCst);
-        self.watcher.unpark();
+        self.seen.alarm.keep();
     }
 }
 
@@ -72,22 +78,19 @@ impl Workers {
     /// One for each processor, and a second one where a container has less than two.
     pub(crate) fn start() -> io::Result<Self> {
         let count = available_parallelism().map_or(1, usize::from).max(2);
-        let seen = Arc::new(Activity { count: count as u64, ..Activity::default() });
+        let (rests, returns, is_over) = Default::default();
+        let seen = Arc::new(Activity { alarm: Alarm::new()?, count: count as u64, rests, returns, is_over });
         let (resting, returning, watched) = (Arc::clone(&seen), Arc::clone(&seen), Arc::clone(&seen));
         let runtime = Builder::new_multi_thread()
             .worker_threads(count)
             .on_thread_start(|| IS_WORKER.set(true))
-            .on_thread_park(move || {
-                resting.rests.fetch_add(1, SeqCst);
-            })
-            .on_thread_unpark(move || {
-                returning.returns.fetch_add(1, SeqCst);
-            })
+            .on_thread_park(move || resting.on_rest())
+            .on_thread_unpark(move || returning.on_return())
             .enable_all()
             .build()?;
         let handle = runtime.handle().clone();
-        let watcher = thread::Builder::new().name("detcd-look".to_owned()).spawn(move || watch(&handle, &watched))?;
-        Ok(Self { runtime, seen, watcher: watcher.thread().clone() })
+        thread::Builder::new().name("detcd-look".to_owned()).spawn(move || watch(&handle, &watched))?;
+        Ok(Self { runtime, seen })
     }
 
     /// What tells whether they rest.
@@ -106,21 +109,23 @@ pub(crate) fn run_alone(name: &str, part: impl Future<Output = ()> + Send + 'sta
 
 /// Wakes a worker whenever one has worked on for a while and no other has looked for news.
 fn watch(workers: &Handle, seen: &Activity) {
-    let (mut rests, mut pause) = (0, LOOK);
+    let mut rests = 0;
     while !seen.is_over.load(SeqCst) {
-        thread::park_timeout(pause);
+        seen.alarm.wait();
         let before = std::mem::replace(&mut rests, seen.rests.load(SeqCst));
-        let is_any_at_work = seen.is_any_at_work();
-        if is_any_at_work && before == rests {
-            drop(workers.spawn(async {}));
+        if seen.is_any_at_work() {
+            seen.alarm.keep();
+            if before == rests {
+                drop(workers.spawn(async {}));
+            }
         }
-        pause = if is_any_at_work { LOOK } else { LOOK_AT_REST };
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::mpsc;
+    use std::time::Duration;
 
     use super::*;
 
