@@ -1,9 +1,9 @@
 //! What only the process does: threads, signals, memory, descriptors, the service manager.
 
-mod alarm;
 pub(crate) mod allocator;
 pub(crate) mod descriptors;
 pub(crate) mod failure;
+mod look_timer;
 pub(crate) mod memory_lock;
 pub(crate) mod one_worker;
 pub(crate) mod priority;

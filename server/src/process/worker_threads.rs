@@ -13,7 +13,7 @@ use std::thread::{self, JoinHandle, available_parallelism};
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
-use super::alarm::Alarm;
+use super::look_timer::LookTimer;
 
 thread_local! {
     static IS_WORKER: Cell<bool> = const { Cell::new(false) };
@@ -33,7 +33,7 @@ pub(crate) struct Workers {
 /// What is seen of the workers.
 #[derive(Debug)]
 pub(crate) struct Activity {
-    alarm: Alarm,
+    timer: LookTimer,
     count: u64,
     /// How often one had nothing to do and went to look for news, or to sleep.
     rests: AtomicU64,
@@ -50,12 +50,12 @@ impl Activity {
 
     fn on_rest(&self) {
         self.rests.fetch_add(1, SeqCst);
-        self.alarm.clear_unless(|| self.is_any_at_work());
+        self.timer.clear_unless(|| self.is_any_at_work());
     }
 
     fn on_return(&self) {
         self.returns.fetch_add(1, SeqCst);
-        self.alarm.set();
+        self.timer.set();
     }
 }
 
@@ -70,7 +70,7 @@ impl Deref for Workers {
 impl Drop for Workers {
     fn drop(&mut self) {
         self.seen.is_over.store(true, SeqCst);
-        self.seen.alarm.keep();
+        self.seen.timer.keep();
     }
 }
 
@@ -79,7 +79,7 @@ impl Workers {
     pub(crate) fn start() -> io::Result<Self> {
         let count = available_parallelism().map_or(1, usize::from).max(2);
         let (rests, returns, is_over) = Default::default();
-        let seen = Arc::new(Activity { alarm: Alarm::new()?, count: count as u64, rests, returns, is_over });
+        let seen = Arc::new(Activity { timer: LookTimer::new()?, count: count as u64, rests, returns, is_over });
         let (resting, returning, watched) = (Arc::clone(&seen), Arc::clone(&seen), Arc::clone(&seen));
         let runtime = Builder::new_multi_thread()
             .worker_threads(count)
@@ -111,10 +111,10 @@ pub(crate) fn run_alone(name: &str, part: impl Future<Output = ()> + Send + 'sta
 fn watch(workers: &Handle, seen: &Activity) {
     let mut rests = 0;
     while !seen.is_over.load(SeqCst) {
-        seen.alarm.wait();
+        seen.timer.wait();
         let before = std::mem::replace(&mut rests, seen.rests.load(SeqCst));
         if seen.is_any_at_work() {
-            seen.alarm.keep();
+            seen.timer.keep();
             if before == rests {
                 drop(workers.spawn(async {}));
             }

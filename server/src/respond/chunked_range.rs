@@ -94,6 +94,9 @@ mod tests {
 
     use super::*;
 
+    /// One byte that says that nothing is compressed, and four for the length.
+    const PREFIX_BYTES: usize = 5;
+
     fn pairs() -> impl Strategy<Value = Vec<KeyValue>> {
         let sizes = prop_oneof![0..2_000_usize, Just(PIECE_BYTES), 0..3 * PIECE_BYTES];
         let pair = (sizes, any::<i64>(), 0..3_i64).prop_map(|(size, revision, lease)| KeyValue {
@@ -132,7 +135,7 @@ mod tests {
                 prop_assert!(piece.len() <= 2 * PIECE_BYTES + largest);
                 sent.extend_from_slice(&piece);
             }
-            let (prefix, message) = sent.split_at(5);
+            let (prefix, message) = sent.split_at(PREFIX_BYTES);
             prop_assert_eq!(prefix, [&[0][..], &(message.len() as u32).to_be_bytes()].concat());
             prop_assert_eq!(message, whole.encode_to_vec());
         }

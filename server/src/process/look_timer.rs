@@ -17,10 +17,10 @@ const SETTINGS_MAX: u32 = 8;
 /// Why no error of the timer is expected.
 const SOUND: &str = "an open timer takes any valid time";
 
-/// The alarm.
+/// The timer.
 #[derive(Debug)]
-pub(super) struct Alarm {
-    timer: TimerFd,
+pub(super) struct LookTimer {
+    fd: TimerFd,
     /// Both change under the lock.
     is_set: AtomicBool,
     stays_set: AtomicBool,
@@ -28,10 +28,10 @@ pub(super) struct Alarm {
     settings: Mutex<(Instant, u32)>,
 }
 
-impl Alarm {
+impl LookTimer {
     pub(super) fn new() -> io::Result<Self> {
-        let timer = TimerFd::new(ClockId::CLOCK_MONOTONIC, TimerFlags::TFD_CLOEXEC)?;
-        Ok(Self { timer, is_set: false.into(), stays_set: false.into(), settings: Mutex::new((Instant::now(), 0)) })
+        let fd = TimerFd::new(ClockId::CLOCK_MONOTONIC, TimerFlags::TFD_CLOEXEC)?;
+        Ok(Self { fd, is_set: false.into(), stays_set: false.into(), settings: Mutex::new((Instant::now(), 0)) })
     }
 
     fn lock(&self) -> MutexGuard<'_, (Instant, u32)> {
@@ -59,7 +59,7 @@ impl Alarm {
         let _settings = self.lock();
         // In this order: whoever needs it is either seen, or sees that it is not set.
         if !self.stays_set.load(SeqCst) && self.is_set.swap(false, SeqCst) {
-            if is_needed() { self.is_set.store(true, SeqCst) } else { self.timer.unset().expect(SOUND) }
+            if is_needed() { self.is_set.store(true, SeqCst) } else { self.fd.unset().expect(SOUND) }
         }
     }
 
@@ -74,13 +74,13 @@ impl Alarm {
 
     /// Waits for a ring. Then it is not set.
     pub(super) fn wait(&self) {
-        self.timer.wait().expect(SOUND);
+        self.fd.wait().expect(SOUND);
         let _settings = self.lock();
         self.is_set.store(false, SeqCst);
     }
 
     fn ring_after_delay(&self) {
-        self.timer.set(Expiration::OneShot(DELAY.into()), TimerSetTimeFlags::empty()).expect(SOUND);
+        self.fd.set(Expiration::OneShot(DELAY.into()), TimerSetTimeFlags::empty()).expect(SOUND);
     }
 }
 
@@ -91,32 +91,32 @@ mod tests {
     use super::*;
 
     /// Whether it runs, or has rung.
-    fn will_ring(alarm: &Alarm) -> bool {
+    fn will_ring(timer: &LookTimer) -> bool {
         std::thread::sleep(2 * DELAY);
-        fcntl(&alarm.timer, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).unwrap();
-        alarm.timer.get().unwrap().is_some() || alarm.timer.wait().is_ok()
+        fcntl(&timer.fd, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).unwrap();
+        timer.fd.get().unwrap().is_some() || timer.fd.wait().is_ok()
     }
 
     #[test]
     fn it_is_cleared_only_if_nobody_needs_it() {
         for (is_needed, is_kept) in [(false, false), (true, false), (false, true)] {
-            let alarm = Alarm::new().unwrap();
-            alarm.set();
+            let timer = LookTimer::new().unwrap();
+            timer.set();
             if is_kept {
-                alarm.keep();
+                timer.keep();
             }
-            alarm.clear_unless(|| is_needed);
-            assert_eq!(will_ring(&alarm), is_needed || is_kept);
+            timer.clear_unless(|| is_needed);
+            assert_eq!(will_ring(&timer), is_needed || is_kept);
         }
     }
 
     #[test]
     fn one_that_is_set_all_the_time_is_left_to_ring() {
-        let alarm = Alarm::new().unwrap();
+        let timer = LookTimer::new().unwrap();
         for _ in 0..1_000 {
-            alarm.set();
-            alarm.clear_unless(|| false);
+            timer.set();
+            timer.clear_unless(|| false);
         }
-        assert!(will_ring(&alarm));
+        assert!(will_ring(&timer));
     }
 }
