@@ -2,6 +2,7 @@
 //! milliseconds; so its room is given back a bit at a time, once nobody reads it any more.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 
 use super::super::backend::Release;
@@ -27,10 +28,30 @@ impl Replaced {
                 Err(read) => (Release::Read, Some(Self::Read(read))),
             }),
             Self::Left(file) => {
-                let upto = file.metadata()?.len().saturating_sub(STEP_BYTES);
+                let found = file.metadata()?;
+                // Somebody keeps it under another name.
+                if 0 < found.nlink() {
+                    return Ok((Release::Done, None));
+                }
+                let upto = found.len().saturating_sub(STEP_BYTES);
                 file.set_len(upto)?;
                 Ok(if upto == 0 { (Release::Done, None) } else { (Release::More, Some(Self::Left(file))) })
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_has_another_name_stays_whole() {
+        let (named, nameless) = (tempfile::NamedTempFile::new().unwrap(), tempfile::tempfile().unwrap());
+        for (file, left) in [(named.as_file(), 9), (&nameless, 0)] {
+            file.set_len(9).unwrap();
+            Replaced::Left(file.try_clone().unwrap()).release().unwrap();
+            assert_eq!(file.metadata().unwrap().len(), left);
         }
     }
 }
