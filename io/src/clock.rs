@@ -17,6 +17,16 @@ pub fn wall_millis() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
+/// Waits until then, or for ever.
+pub(crate) async fn due(due: Option<Instant>) {
+    match due {
+        // A timer would take a millisecond.
+        Some(due) if due <= Instant::now() => {}
+        Some(due) => tokio::time::sleep_until(due).await,
+        None => std::future::pending().await,
+    }
+}
+
 /// What a loop sleeps by that waits again and again until nearly the same moment: one timer, set anew only when it would ring too late.
 #[derive(Debug, Default)]
 pub struct Alarm {

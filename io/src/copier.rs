@@ -19,7 +19,7 @@ use detcd_core::raft::snapshot::Snapshot;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::bbolt::write::Finished;
-use crate::clock::Instant;
+use crate::clock::{Instant, due};
 use crate::disk::shrink::Shrinking;
 use crate::disk::{Access, Disk, File};
 use crate::fault::Fault;
@@ -431,16 +431,6 @@ async fn read<F: File>(file: &F, offset: u64, bytes: usize) -> io::Result<Bytes>
     }
     buffer.truncate(read);
     Ok(buffer.into())
-}
-
-/// Waits until then, or for ever.
-async fn due(due: Option<Instant>) {
-    match due {
-        // A timer would take a millisecond.
-        Some(due) if due <= Instant::now() => {}
-        Some(due) => tokio::time::sleep_until(due).await,
-        None => std::future::pending().await,
-    }
 }
 
 impl<R: Frozen, F: File> Making<R, F> {

@@ -130,6 +130,11 @@ pub trait File: Send + Sync + 'static {
     /// The length in bytes.
     fn size(&self) -> impl Future<Output = io::Result<u64>> + Send;
 
+    /// Of a file that was removed: whether it has another name still, a hard link that somebody made.
+    fn is_linked(&self) -> impl Future<Output = io::Result<bool>> + Send {
+        async { Ok(false) }
+    }
+
     /// Cuts the file, or makes it longer with zeros that need no room yet.
     fn set_size(&self, size_bytes: u64) -> impl Future<Output = io::Result<()>> + Send;
 

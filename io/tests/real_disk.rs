@@ -8,6 +8,7 @@ use bytes::Bytes;
 use detcd_core::ids::{Index, MemberId, Term};
 use detcd_core::raft::{Entry, EntryKind, HardState, LogPosition, Sync, Write};
 use detcd_io::Fault;
+use detcd_io::disk::shrink::Shrinking;
 use detcd_io::disk::{Access, Disk, File, Kind, Lock, RealDisk, exists, read_all, write_whole};
 use detcd_io::wal::fuzz::ready;
 use detcd_io::wal::{Metadata, NOTHING, Options, SEGMENT_BYTES, Wal, WalError, names, purge};
@@ -134,5 +135,24 @@ fn nothing_is_synced_where_that_is_left_out() {
         assert_eq!(ready(device.sync_data()).is_ok(), skips_fsync);
         assert_eq!(ready(device.sync_all()).is_ok(), skips_fsync);
         assert_eq!(ready(disk.sync_dir(Path::new("/no/such/directory"))).is_ok(), skips_fsync);
+    }
+}
+
+#[test]
+fn a_removed_file_of_the_log_leaves_in_pieces_unless_it_has_another_name() {
+    let (place, disk) = (tempfile::tempdir().unwrap(), RealDisk::default());
+    let (path, backup) = (place.path().join("file"), place.path().join("backup"));
+    for (is_linked, left) in [(false, 2 << 20), (true, 3 << 20)] {
+        let file = ready(disk.open(&path, Access::CreateNew)).unwrap();
+        ready(file.set_size(3 << 20)).unwrap();
+        let seen = std::fs::File::open(&path).unwrap();
+        if is_linked {
+            std::fs::hard_link(&path, &backup).unwrap();
+        }
+        std::fs::remove_file(&path).unwrap();
+        if let Some(mut shrinking) = ready(Shrinking::begin_of_log(file)).unwrap() {
+            ready(shrinking.advance()).unwrap();
+        }
+        assert_eq!(seen.metadata().unwrap().len(), left);
     }
 }

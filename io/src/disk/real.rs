@@ -124,6 +124,10 @@ impl File for RealFile {
         Ok(self.file.metadata()?.len())
     }
 
+    async fn is_linked(&self) -> io::Result<bool> {
+        Ok(0 < self.file.metadata()?.nlink())
+    }
+
     async fn set_size(&self, size_bytes: u64) -> io::Result<()> {
         self.file.set_len(size_bytes)
     }

@@ -9,6 +9,8 @@ use crate::clock::Instant;
 
 /// What is given back at a time: some milliseconds of the disk's.
 const PIECE_BYTES: u64 = 4 << 20;
+/// The same of a file of the log, which is smaller, and leaves while clients write.
+const LOG_PIECE_BYTES: u64 = 1 << 20;
 /// The least rest between two pieces.
 const REST_LEAST: Duration = Duration::from_millis(1);
 
@@ -17,6 +19,7 @@ const REST_LEAST: Duration = Duration::from_millis(1);
 pub struct Shrinking<F> {
     file: F,
     size_bytes: u64,
+    piece_bytes: u64,
 }
 
 impl<F: File> Shrinking<F> {
@@ -26,7 +29,18 @@ impl<F: File> Shrinking<F> {
     /// The disk failed.
     pub async fn begin(file: F) -> io::Result<Self> {
         let size_bytes = file.size().await?;
-        Ok(Self { file, size_bytes })
+        Ok(Self { file, size_bytes, piece_bytes: PIECE_BYTES })
+    }
+
+    /// The same for a file of the log that was removed. `None`: somebody keeps it under another name.
+    ///
+    /// # Errors
+    /// The disk failed.
+    pub async fn begin_of_log(file: F) -> io::Result<Option<Self>> {
+        if file.is_linked().await? {
+            return Ok(None);
+        }
+        Ok(Some(Self { piece_bytes: LOG_PIECE_BYTES, ..Self::begin(file).await? }))
     }
 
     /// Gives a piece back. Answers how long to rest before the next one, if there is one.
@@ -35,7 +49,7 @@ impl<F: File> Shrinking<F> {
     /// The disk failed.
     pub async fn advance(&mut self) -> io::Result<Option<Duration>> {
         let began = Instant::now();
-        self.size_bytes = self.size_bytes.saturating_sub(PIECE_BYTES);
+        self.size_bytes = self.size_bytes.saturating_sub(self.piece_bytes);
         self.file.set_size(self.size_bytes).await?;
         Ok((0 < self.size_bytes).then(|| began.elapsed().max(REST_LEAST)))
     }

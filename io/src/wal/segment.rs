@@ -158,31 +158,31 @@ pub(crate) async fn allocated<D: Disk>(disk: &D, path: &Path, size_bytes: u64) -
     Ok(file)
 }
 
-/// Removes the oldest file of the log if there are more than `keep_max`, but not one that a reader from `mark` on may need, or that is still in use. Says whether it did.
+/// Removes the oldest file of the log if there are more than `keep_max`, but not one that a reader from `mark` on may need, or that is still in use. If it did, it answers the file, whose room is free once that is dropped.
 /// One at a time: each takes a sync of the directory, and who removes many has others waiting.
 ///
 /// The locks alone are not enough: the log's owner gives them back at its end, and this may be under way then.
-pub async fn purge_one<D: Disk>(disk: &D, dir: &Path, keep_max: usize, mark: Index) -> Result<bool, Fault> {
+pub async fn purge_one<D: Disk>(disk: &D, dir: &Path, keep_max: usize, mark: Index) -> Result<Option<D::File>, Fault> {
     let names = names(disk, dir).await?;
     let is_behind = names.get(1).is_some_and(|next| next.index < mark);
     if names.len() <= keep_max || !is_behind {
-        return Ok(false);
+        return Ok(None);
     }
     let path = dir.join(names[0].to_string());
     let file = disk.open(&path, Access::Write).await.map_err(Fault::disk("open", &path))?;
     if file.lock().await.map_err(Fault::disk("lock", &path))? == Lock::Elsewhere {
-        return Ok(false);
+        return Ok(None);
     }
     disk.remove_file(&path).await.map_err(Fault::disk("remove", &path))?;
     disk.sync_dir(dir).await.map_err(Fault::disk("sync", dir))?;
     tracing::info!(path = %path.display(), "purged");
-    Ok(true)
+    Ok(Some(file))
 }
 
 /// Removes all files that [`purge_one`] would, for who has nobody waiting. Says how many went.
 pub async fn purge<D: Disk>(disk: &D, dir: &Path, keep_max: usize, mark: Index) -> Result<usize, Fault> {
     let mut removed = 0;
-    while purge_one(disk, dir, keep_max, mark).await? {
+    while purge_one(disk, dir, keep_max, mark).await?.is_some() {
         removed += 1;
     }
     Ok(removed)

@@ -12,8 +12,9 @@ use tokio::sync::mpsc;
 
 use crate::boot::inspect::MemberPaths;
 use crate::boot::received;
-use crate::clock::Instant;
+use crate::clock::{Instant, due};
 use crate::disk::Disk;
+use crate::disk::shrink::Shrinking;
 use crate::fault::Fault;
 use crate::snap::{self, Snapshot};
 use crate::stats::CommitStats;
@@ -87,7 +88,7 @@ pub struct Places {
 }
 
 /// The task that commits.
-pub struct Committer<B, D> {
+pub struct Committer<B, D: Disk> {
     store: Store<B>,
     disk: D,
     places: Places,
@@ -97,6 +98,8 @@ pub struct Committer<B, D> {
     stats: Arc<CommitStats>,
     /// Files of the log and `.snap` files are removed that nobody needs from this mark on.
     purging: Option<Index>,
+    /// The file of the log that was removed last, and when the next piece of its room is given back.
+    leaving: Option<(Instant, Shrinking<D::File>)>,
 }
 
 impl<B: Backend, D: Disk> Committer<B, D> {
@@ -110,7 +113,7 @@ impl<B: Backend, D: Disk> Committer<B, D> {
         done: mpsc::Sender<Completion>,
         defragmenter: Defragmenter<B>,
     ) -> Self {
-        Self { store, disk, places, jobs, done, defragmenter, stats: Arc::default(), purging: None }
+        Self { store, disk, places, jobs, done, defragmenter, stats: Arc::default(), purging: None, leaving: None }
     }
 
     /// What is counted.
@@ -130,6 +133,10 @@ impl<B: Backend, D: Disk> Committer<B, D> {
                 },
                 () = self.defragmenter.due() => self.defragment().await,
                 () = std::future::ready(()), if self.purging.is_some() => self.purge().await,
+                () = due(self.leaving.as_ref().map(|(due, _)| *due)) => {
+                    self.shrink().await;
+                    continue;
+                }
             };
             let completion = match carried_out {
                 Ok(Some(completion)) => completion,
@@ -184,11 +191,20 @@ impl<B: Backend, D: Disk> Committer<B, D> {
     /// Removes a file of the log, or in the end what is too much of the `.snap` files. Jobs go between.
     async fn purge(&mut self) -> Result<Option<Completion>, Fault> {
         let Some(mark) = self.purging else { return Ok(None) };
-        if !wal::purge_one(&self.disk, &self.places.paths.wal_dir, self.places.wals_max, mark).await? {
+        if let Some(file) = wal::purge_one(&self.disk, &self.places.paths.wal_dir, self.places.wals_max, mark).await? {
+            // An earlier one goes at once: the log must not grow faster than it leaves.
+            self.leaving = or_at_once(Shrinking::begin_of_log(file).await).map(|file| (Instant::now(), file));
+        } else {
             self.purging = None;
             snap::purge(&self.disk, &self.places.paths.snap(), self.places.snaps_max).await?;
         }
         Ok(None)
+    }
+
+    /// Gives back a piece of a removed file.
+    async fn shrink(&mut self) {
+        let Some((_, mut file)) = self.leaving.take() else { return };
+        self.leaving = or_at_once(file.advance().await).map(|rest| (Instant::now() + rest, file));
     }
 
     /// `None`: nobody waits for it any more.
@@ -199,6 +215,7 @@ impl<B: Backend, D: Disk> Committer<B, D> {
         }
         let mut began = Instant::now();
         while self.store.backend().commit(batch).await? == Committed::NoRoom {
+            self.leaving = None;
             if self.done.send(Completion::StoreFull).await.is_err() {
                 return Ok(None);
             }
@@ -210,6 +227,14 @@ impl<B: Backend, D: Disk> Committer<B, D> {
         let size = self.store.backend().size().await?;
         Ok(Some(Completion::Committed { applied: batch.applied, size }))
     }
+}
+
+/// Where giving back room bit by bit fails, it comes back when the file is closed.
+fn or_at_once<T>(shrunk: std::io::Result<Option<T>>) -> Option<T> {
+    shrunk
+        .inspect_err(|error| tracing::warn!(%error, "cannot give back the room of a log file bit by bit"))
+        .ok()
+        .flatten()
 }
 
 #[cfg(mutants)]
