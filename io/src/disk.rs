@@ -15,6 +15,8 @@
 //! The methods are async because the simulator must be able to pause inside them. The real disk blocks in place: its callers that
 //! write much (the log, the store) own a thread in production, given to them at the composition root.
 
+#[cfg(target_os = "linux")]
+mod direct;
 mod memory;
 mod real;
 pub mod shrink;
@@ -120,6 +122,11 @@ pub trait File: Send + Sync + 'static {
 
     /// Writes all the bytes, making the file longer where needed.
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> impl Future<Output = io::Result<()>> + Send;
+
+    /// The same where the file has only zeros from `offset` on, a sync follows, and nobody reads the bytes soon.
+    fn append_at(&self, bytes: &[u8], offset: u64) -> impl Future<Output = io::Result<()>> + Send {
+        self.write_all_at(bytes, offset)
+    }
 
     /// Makes the bytes, and the length needed to read them back, durable.
     fn sync_data(&self) -> impl Future<Output = io::Result<()>> + Send;

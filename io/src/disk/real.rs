@@ -9,7 +9,9 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard};
 
+use self::system::Direct;
 use super::{Access, Disk, File, Kind, Lock, Stat};
 
 const FILE_MODE: u32 = 0o600;
@@ -27,6 +29,19 @@ pub struct RealDisk {
 pub struct RealFile {
     file: fs::File,
     skips_fsync: bool,
+    direct: Mutex<Direct>,
+}
+
+impl RealFile {
+    fn direct(&self) -> MutexGuard<'_, Direct> {
+        self.direct.lock().expect("a panic ends the process")
+    }
+
+    /// The file, for a change that is no append.
+    fn changed(&self) -> &fs::File {
+        *self.direct() = Direct::default();
+        &self.file
+    }
 }
 
 impl Disk for RealDisk {
@@ -47,7 +62,7 @@ impl Disk for RealDisk {
                 options.write(true).create_new(true);
             }
         }
-        Ok(RealFile { file: options.open(path)?, skips_fsync: self.skips_fsync })
+        Ok(RealFile { file: options.open(path)?, skips_fsync: self.skips_fsync, direct: Mutex::default() })
     }
 
     async fn create_dir_all(&self, path: &Path) -> io::Result<()> {
@@ -109,7 +124,15 @@ impl File for RealFile {
     }
 
     async fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.file.write_all_at(bytes, offset)
+        self.changed().write_all_at(bytes, offset)
+    }
+
+    async fn append_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        if self.skips_fsync {
+            self.file.write_all_at(bytes, offset)
+        } else {
+            self.direct().append(&self.file, bytes, offset)
+        }
     }
 
     async fn sync_data(&self) -> io::Result<()> {
@@ -129,11 +152,11 @@ impl File for RealFile {
     }
 
     async fn set_size(&self, size_bytes: u64) -> io::Result<()> {
-        self.file.set_len(size_bytes)
+        self.changed().set_len(size_bytes)
     }
 
     async fn allocate(&self, size_bytes: u64) -> io::Result<()> {
-        allocate(&self.file, size_bytes)
+        allocate(self.changed(), size_bytes)
     }
 
     async fn lock(&self) -> io::Result<Lock> {
@@ -170,6 +193,7 @@ mod system {
     use nix::unistd::{Whence, lseek};
 
     use crate::disk::Lock;
+    pub(super) use crate::disk::direct::Direct;
 
     /// At least what the system keeps of a file as one piece.
     const PAGE_BYTES: i64 = 64 * 1024;
@@ -224,7 +248,7 @@ mod system {
     }
 }
 
-/// Elsewhere neither exists.
+/// Elsewhere none of it exists.
 #[cfg(not(target_os = "linux"))]
 mod system {
     use std::fs;
@@ -236,6 +260,15 @@ mod system {
     #[derive(Debug, Eq, PartialEq)]
     pub(super) enum Answer {
         Unsupported,
+    }
+
+    #[derive(Debug, Default)]
+    pub(super) struct Direct;
+
+    impl Direct {
+        pub(super) fn append(&mut self, file: &fs::File, bytes: &[u8], offset: u64) -> io::Result<()> {
+            std::os::unix::fs::FileExt::write_all_at(file, bytes, offset)
+        }
     }
 
     pub(super) fn allocate(_: &fs::File, _: u64) -> io::Result<Answer> {

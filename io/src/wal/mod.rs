@@ -334,7 +334,7 @@ impl<D: Disk> Wal<D> {
         self.failed = true;
         let began = Instant::now();
         let tail = self.tail();
-        let written = tail.file.write_all_at(&self.end.pending, self.end.offset).await;
+        let written = tail.file.append_at(&self.end.pending, self.end.offset).await;
         written.map_err(Fault::disk("write", &tail.path))?;
         self.stats.write.observe(began.elapsed());
         add(&self.stats.bytes, self.end.pending.len() as u64);
