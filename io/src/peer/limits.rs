@@ -4,7 +4,7 @@
 pub const STREAM_MESSAGES_MAX: usize = 4096;
 /// Bytes of messages waiting for one stream to a member. Full: the same; but a message that is larger alone finds room when nothing waits.
 pub const STREAM_BYTES_MAX: usize = 64 << 20;
-/// Messages waiting to be posted to a member that has opened no stream. Full: the same.
+/// Messages waiting to be posted to a member that has opened no stream. Full: the same, but that proposals have as much room as on a stream.
 pub const PIPELINE_MESSAGES_MAX: usize = 64;
 /// Messages being posted to one member at once. The others wait in the queue above.
 pub const PIPELINE_WORKERS: usize = 4;

@@ -7,6 +7,7 @@ use detcd_core::raft::Message;
 use tokio::sync::Notify;
 
 use super::inbox::message_size;
+use super::limits;
 
 /// The queue. Anybody fills it, and several may take from it.
 #[derive(Debug)]
@@ -39,10 +40,14 @@ impl Outbox {
     /// # Errors
     /// There is no room. A message that is larger than all the room there is finds room when nothing waits.
     pub fn push(&self, message: Message) -> Result<(), Full> {
+        // Raft says anything else again. A proposal that is lost keeps its client waiting for seconds.
+        let is_proposal = matches!(message, Message::Propose { .. });
+        let messages_max =
+            if is_proposal { self.messages_max.max(limits::STREAM_MESSAGES_MAX) } else { self.messages_max };
         let size = message_size(&message);
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         let is_first = waiting.messages.is_empty();
-        if !is_first && (self.messages_max <= waiting.messages.len() || self.bytes_max < waiting.bytes + size) {
+        if !is_first && (messages_max <= waiting.messages.len() || self.bytes_max < waiting.bytes + size) {
             return Err(Full(message));
         }
         waiting.messages.push_back(message);
@@ -82,6 +87,13 @@ mod tests {
 
     fn message(bytes: usize) -> Message {
         Message::Heartbeat { term: Term(1), commit: Index(1), context: Bytes::from(vec![0; bytes]) }
+    }
+
+    #[test]
+    fn proposals_have_more_room_than_what_is_said_again() {
+        let outbox = Outbox::new(1, usize::MAX);
+        let proposals = (0..).take_while(|_| outbox.push(Message::Propose { proposals: Vec::new() }).is_ok());
+        assert_eq!(proposals.count(), limits::STREAM_MESSAGES_MAX);
     }
 
     #[test]
