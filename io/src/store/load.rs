@@ -96,7 +96,7 @@ impl<B: Backend> Store<B> {
                 allocated: AtomicU64::new(0),
                 in_use: AtomicU64::new(0),
                 stats: StoreStats::default(),
-                news: Notify::new(),
+                news: super::recent_revisions::News::default(),
                 rows_at_once: rows_max,
             }),
         };

@@ -92,7 +92,7 @@ struct Shared<B> {
     in_use: AtomicU64,
     stats: StoreStats,
     /// Rings when there is news for those who watch.
-    news: Notify,
+    news: recent_revisions::News,
     /// Rows that a start works into the index in one step.
     rows_at_once: usize,
 }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use detcd_core::apply::{Event, EventKind, Write};
 use detcd_core::mvcc::KeyValue;
 use detcd_core::watch::{Change, PreviousValue, RevisionEvents};
+use tokio::sync::Notify;
 
 use super::Store;
 use super::backend::Backend;
@@ -88,6 +89,13 @@ fn change(write: &Write, event: &Event) -> Change {
     }
 }
 
+/// What rings when there may be news.
+#[derive(Debug, Default)]
+pub(super) struct News {
+    for_fanout: Notify,
+    for_others: Notify,
+}
+
 impl<B: Backend> Store<B> {
     /// Bytes that the log of recent revisions holds.
     #[must_use]
@@ -118,12 +126,24 @@ impl<B: Backend> Store<B> {
 
     /// Waits until there may be news. Calls between two waits count once.
     pub async fn wait_for_news(&self) {
-        self.shared.news.notified().await;
+        self.shared.news.for_fanout.notified().await;
+    }
+
+    /// Waits until the store has another revision than this one.
+    pub async fn wait_for_other_than(&self, revision: i64) {
+        loop {
+            let news = self.shared.news.for_others.notified();
+            if self.current() != revision {
+                return;
+            }
+            news.await;
+        }
     }
 
     /// There is news, or something else that whoever waits for news should look at.
     pub fn tell_news(&self) {
-        self.shared.news.notify_one();
+        self.shared.news.for_fanout.notify_one();
+        self.shared.news.for_others.notify_waiters();
     }
 }
 

@@ -7,7 +7,7 @@ use detcd_io::clock::wall_millis;
 use detcd_io::revision_times::{self, RevisionTime};
 use detcd_io::store::backend::Backend;
 use detcd_server::context::ServerContext;
-use tokio::time::timeout;
+use tokio::time::sleep;
 
 const PAUSE: Duration = Duration::from_secs(1);
 
@@ -15,7 +15,15 @@ const PAUSE: Duration = Duration::from_secs(1);
 pub(crate) async fn note<B: Backend>(member: ServerContext<B>, directory: PathBuf) {
     let (mut noted, mut has_failed, mut is_over) = (0, false, false);
     while !is_over {
-        is_over = timeout(PAUSE, member.driver().stopped()).await.is_ok();
+        let changed = async {
+            sleep(PAUSE).await;
+            member.store().wait_for_other_than(noted).await;
+        };
+        is_over = tokio::select! {
+            biased;
+            () = member.driver().stopped() => true,
+            () = changed => false,
+        };
         // Read before the clock, so that nothing later than the time is in it.
         let revision = member.store().current();
         if revision == noted {
