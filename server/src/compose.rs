@@ -207,6 +207,7 @@ fn driving<D: Disk, B: Backend>(config: &Config, booted: &Booted<D, B>, wall_mil
     Settings {
         member: booted.metadata.member,
         tick: config.raft.heartbeat,
+        election: config.raft.election,
         batch_interval: config.store.batch_interval,
         batch_operations: usize::try_from(config.store.batch_ops_max).unwrap_or(usize::MAX),
         overlay_max: config.store.overlay_max,

@@ -11,6 +11,7 @@ mod milestones;
 mod observer;
 mod peers;
 mod pending_requests;
+mod quiet;
 mod snapshots;
 mod timers;
 mod wait;
@@ -58,6 +59,8 @@ pub struct Settings {
     pub member: MemberId,
     /// The heartbeat interval: the engine's tick.
     pub tick: Duration,
+    /// The election timeout.
+    pub election: Duration,
     /// The longest that an applied change waits for its commit.
     pub batch_interval: Duration,
     /// Changes after which a batch is committed at once.
@@ -178,7 +181,7 @@ impl<B: Backend> Driver<B> {
         let driver = Self {
             raft,
             effects: Effects::new(),
-            timers: Timers::new(settings.tick, entropy),
+            timers: Timers::new(settings.tick, settings.election, entropy),
             queues: Queues::new(asks, urgent, stop),
             applier,
             durable: Durability::new(store, lines, settings),
@@ -252,6 +255,7 @@ impl<B: Backend> Driver<B> {
     /// Lets the engine hear another member.
     fn receive(&mut self, from: MemberId, message: Message) -> Result<Received, Fault> {
         self.onlooker.on_step();
+        self.timers.quiet.on_message(&message);
         // A member that lost its log ends, as etcd's does.
         self.raft.receive(from, message, &mut self.effects).map_err(|LogLost { leader }| Fault::LogLost { leader })
     }
@@ -436,6 +440,7 @@ impl<B: Backend> Driver<B> {
                         Message::VoteRequest { term, cause, .. } => self.tell_campaign(*term, *cause),
                         _ => {}
                     }
+                    self.timers.quiet.on_message(&message);
                     self.line.send(to, message);
                 }
             }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use detcd_core::ids::MemberId;
 use detcd_core::raft::{Delay, Timer};
 
+use super::quiet::Quiet;
 use crate::clock::{Alarm, Instant};
 use crate::entropy::Entropy;
 
@@ -15,16 +16,28 @@ pub(super) struct Timers {
     armed: BTreeMap<Timer, Instant>,
     tick: Duration,
     entropy: Entropy,
-    /// When each member was sent the last heartbeat.
-    heartbeats: BTreeMap<MemberId, Instant>,
+    /// When each member was sent the last heartbeat, and the interval that was to follow.
+    heartbeats: BTreeMap<MemberId, (Instant, Duration)>,
+    /// Between the last round of heartbeats and the next.
+    interval: Duration,
+    pub(super) quiet: Quiet,
     /// What wakes the driver when the next of anything is due.
     pub(super) alarm: Alarm,
 }
 
 impl Timers {
     /// Timers whose delays count in `tick`s.
-    pub(super) fn new(tick: Duration, entropy: Entropy) -> Self {
-        Self { armed: BTreeMap::new(), tick, entropy, heartbeats: BTreeMap::new(), alarm: Alarm::default() }
+    pub(super) fn new(tick: Duration, election: Duration, entropy: Entropy) -> Self {
+        let quiet = Quiet::new(election);
+        Self {
+            armed: BTreeMap::new(),
+            tick,
+            entropy,
+            heartbeats: BTreeMap::new(),
+            interval: tick,
+            quiet,
+            alarm: Alarm::default(),
+        }
     }
 
     /// Draws a delay from `within` and arms `timer` with it. The draw is in milliseconds, finer than ticks: fewer split votes.
@@ -32,8 +45,12 @@ impl Timers {
         let tick = u64::try_from(self.tick.as_millis()).unwrap_or(u64::MAX);
         let min = u64::from(within.min.0).saturating_mul(tick);
         let max = u64::from(within.max.0).saturating_mul(tick);
-        let millis = self.entropy.draw(min, max);
-        self.armed.insert(timer, now + Duration::from_millis(millis));
+        let mut delay = Duration::from_millis(self.entropy.draw(min, max));
+        if timer == Timer::Heartbeat {
+            delay = self.quiet.on_round(delay, now);
+            self.interval = delay;
+        }
+        self.armed.insert(timer, now + delay);
     }
 
     /// Lets a timer run out earlier by so many ticks, if it is armed.
@@ -44,10 +61,10 @@ impl Timers {
         }
     }
 
-    /// A heartbeat leaves for a member. Answers by how much it is late if the one before left more than two intervals ago.
+    /// A heartbeat leaves for a member. Answers by how much it is late beyond the tick that it may be.
     pub(super) fn late_by(&mut self, to: MemberId, now: Instant) -> Option<Duration> {
-        let before = self.heartbeats.insert(to, now)?;
-        (now - before).checked_sub(2 * self.tick).filter(|late| !late.is_zero())
+        let (before, interval) = self.heartbeats.insert(to, (now, self.interval))?;
+        (now - before).checked_sub(interval + self.tick).filter(|late| !late.is_zero())
     }
 
     /// Another one leads, or this one anew: the next heartbeats follow no earlier ones.
@@ -77,7 +94,7 @@ mod tests {
     #[test]
     fn a_timer_that_is_advanced_runs_out_earlier() {
         let (tick, begin) = (Duration::from_millis(100), Instant::now());
-        let mut timers = Timers::new(tick, Entropy::seeded(1));
+        let mut timers = Timers::new(tick, 10 * tick, Entropy::seeded(1));
         timers.advance(Timer::Election, 8);
         assert_eq!(timers.nearest(), None, "nothing is armed by it");
         timers.arm(Timer::Election, Delay::exactly(Ticks(10)), begin);
@@ -88,10 +105,23 @@ mod tests {
     #[test]
     fn a_heartbeat_is_late_when_the_one_before_left_more_than_two_intervals_ago() {
         let (tick, begin) = (Duration::from_millis(100), Instant::now());
-        let mut timers = Timers::new(tick, Entropy::seeded(1));
+        let mut timers = Timers::new(tick, 10 * tick, Entropy::seeded(1));
         let mut at = |to, millis| timers.late_by(MemberId(to), begin + Duration::from_millis(millis));
         assert_eq!([at(1, 0), at(2, 50), at(1, 200), at(2, 251)], [None, None, None, Some(Duration::from_millis(1))]);
         timers.forget_heartbeats();
         assert_eq!(timers.late_by(MemberId(1), begin + Duration::from_secs(9)), None, "a new leadership");
+    }
+
+    #[test]
+    fn the_rarer_heartbeats_of_a_quiet_cluster_are_not_late() {
+        let (tick, begin) = (Duration::from_millis(100), Instant::now());
+        let mut timers = Timers::new(tick, 10 * tick, Entropy::seeded(1));
+        let mut now = begin;
+        for _ in 0..15 {
+            timers.arm(Timer::Heartbeat, Delay::exactly(Ticks(1)), now);
+            assert_eq!(timers.late_by(MemberId(1), now), None);
+            now = timers.nearest().unwrap() + tick / 4;
+        }
+        assert_eq!(now - begin, 15 * (tick + tick / 4) + 7 * tick);
     }
 }
