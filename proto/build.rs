@@ -55,7 +55,17 @@ fn main() -> Result<(), Box<dyn Error>> {
         .emit_rerun_if_changed(false)
         .bytes(["."])
         .compile_protos(&FILES.map(|file| root.join(file)), &[root.to_path_buf()])?;
-    Ok(())
+    use_own_codec(&directory)
+}
+
+/// Puts `src/codec.rs` in the place of tonic's codec. The generator of both sets has no setting for that.
+fn use_own_codec(directory: &Path) -> Result<(), Box<dyn Error>> {
+    let path = directory.join("etcdserverpb.rs");
+    let (code, theirs) = (fs::read_to_string(&path)?, "tonic_prost::ProstCodec");
+    if !code.contains(theirs) && env::var_os("CARGO_CFG_MADSIM").is_none() {
+        return Err(format!("{} names no {theirs} any more", path.display()).into());
+    }
+    Ok(fs::write(path, code.replace(theirs, "crate::codec::SmallBuffers"))?)
 }
 
 /// The methods that clients call, and every message that these take or give, as `proto/src/schema.rs` has them.

@@ -4,6 +4,9 @@
 //! All bytes fields are [`bytes::Bytes`]: a key is a slice of the buffer it arrived in. proto2 messages (the log's own) keep presence,
 //! because etcd writes explicit zeros and its files are compatible to the byte.
 
+#[cfg(not(madsim))]
+mod codec;
+
 #[allow(
     missing_docs,
     unreachable_pub,
