@@ -2,6 +2,7 @@
 //!
 //! A service decodes, asks here, and encodes. The checks that etcd makes for every request – leader wanted, size, deadline – are made once, here.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -442,7 +443,8 @@ impl<B: Backend> ServerContext<B> {
         }
         let leaderless = AtomicBool::new(false);
         let is_urgent = field == Field::LeaseRevoke && self.inner.limits.revokes_first;
-        let proposing = self.propose_to_leader((ticket, &payload), is_urgent, caller.when_full, &leaderless);
+        // Pinned here, it takes its room once and not in every future that it is handed to.
+        let proposing = pin!(self.propose_to_leader((ticket, &payload), is_urgent, caller.when_full, &leaderless));
         caller.enter(Phase::Unanswered);
         let answer = self.wait_for_answer(proposing, &leaderless).await?;
         if let (Some(timeline), Some(times)) = (&caller.timeline, answer.times) {

@@ -89,8 +89,8 @@ impl<B: Backend> ServerContext<B> {
             member_id: self.identity().member.0,
             alarm: pb::AlarmType::Nospace.into(),
         };
-        // The client is refused whether it succeeds or not.
-        if let Err(status) = self.propose(&Caller::MEMBER, Field::Alarm, &request).await {
+        // The client is refused whether it succeeds or not. Boxed, or every write would pay with a larger future.
+        if let Err(status) = Box::pin(self.propose(&Caller::MEMBER, Field::Alarm, &request)).await {
             tracing::warn!(%status, "the alarm of a full store could not be raised");
         }
     }

@@ -208,12 +208,12 @@ impl Rpcs {
     }
 
     /// Begins to count a request, if it is one of gRPC to a known method, and what it sends.
-    pub(crate) fn begin(self: &Arc<Self>, mut request: Request<Body>) -> (Request<Body>, Option<Call>) {
+    pub(crate) fn begin(self: &Arc<Self>, request: &mut Request<Body>) -> Option<Call> {
         let is_grpc = request.version() == Version::HTTP_2
             && request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
         let path = request.uri().path();
         let found = if is_grpc { METHODS.binary_search_by(|(method, _)| (*method).cmp(path)).ok() } else { None };
-        let Some(method) = found else { return (request, None) };
+        let method = found?;
         let counted = &self.methods[method];
         count(&counted.started, 1);
         self.on_client(METHODS[method].1, request.headers());
@@ -223,7 +223,8 @@ impl Rpcs {
         let sampled = self.tracer.as_ref().and_then(|tracer| tracer.sample(request.headers()));
         let call = Call { rpcs: Arc::clone(self), method, began, timeline, sampled, has_sent: false, has_ended: false };
         let rpcs = Arc::clone(self);
-        (request.map(|body| Body::new(CountedRequest::new(body, rpcs, method))), Some(call))
+        *request.body_mut() = Body::new(CountedRequest::new(std::mem::take(request.body_mut()), rpcs, method));
+        Some(call)
     }
 
     fn on_client(&self, kind: Kind, headers: &HeaderMap) {

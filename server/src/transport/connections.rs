@@ -3,15 +3,17 @@
 use std::convert::Infallible;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use axum::Router;
 use axum::body::Body;
-use axum::http::{Request, Response, Version};
+use axum::http::header::DATE;
+use axum::http::{HeaderValue, Request, Response, Version};
 use detcd_io::limits::BUSY_CONNECTION_STREAMS;
 use detcd_server::certificate::ClientCertificate;
 use detcd_server::config::Keepalive;
 use detcd_server::overload::BusyConnection;
+use futures_util::TryFutureExt as _;
 use futures_util::future::Either;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -85,10 +87,18 @@ impl Answering {
             }
             None => {
                 let mut http = self.http.clone();
-                Either::Right(unread_body::answer(request, move |request| http.call(request)))
+                // Boxed, or every request of gRPC would pay with a larger future.
+                Either::Right(Box::pin(unread_body::answer(request, move |request| http.call(request))).map_ok(dated))
             }
         }
     }
+}
+
+/// etcd's answers of HTTP have a date, and those of gRPC have none.
+fn dated(mut response: Response<Body>) -> Response<Body> {
+    let now = || HeaderValue::try_from(httpdate::fmt_http_date(SystemTime::now())).expect("letters and digits");
+    response.headers_mut().entry(DATE).or_insert_with(now);
+    response
 }
 
 /// Serves a listener until it is told to close, then lets connections come to their end.
@@ -125,6 +135,7 @@ async fn one((accepted, _place): (Accepted, Place), answering: Answering, rules:
     builder
         .http2()
         .timer(TokioTimer::new())
+        .auto_date_header(false)
         .max_concurrent_streams(rules.streams_max)
         .max_pending_accept_reset_streams(GIVEN_UP_MAX)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)

@@ -5,22 +5,22 @@
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::{Request, Response};
+use axum::http::{HeaderValue, Response};
 
-const HEADER: &str = "grpc-timeout";
+pub(crate) const HEADER: &str = "grpc-timeout";
 const DIGITS_MAX: usize = 8;
 
 /// Answers within the client's time, or tells it that this is over.
-pub(crate) async fn within<F: Future<Output = Response<Body>>>(
-    request: Request<Body>,
-    answer: impl FnOnce(Request<Body>) -> F,
+pub(crate) async fn within(
+    patience: Option<HeaderValue>,
+    answering: impl Future<Output = Response<Body>>,
 ) -> Response<Body> {
-    let Some(patience) = request.headers().get(HEADER) else { return answer(request).await };
+    let Some(patience) = patience else { return answering.await };
     let Some(patience) = patience.to_str().ok().and_then(parse) else {
         let text = format!("malformed grpc-timeout: {}", String::from_utf8_lossy(patience.as_bytes()));
         return tonic::Status::internal(text).into_http();
     };
-    match tokio::time::timeout(patience, answer(request)).await {
+    match tokio::time::timeout(patience, answering).await {
         Ok(response) => response,
         Err(_) => tonic::Status::deadline_exceeded("context deadline exceeded").into_http(),
     }
@@ -50,12 +50,11 @@ mod tests {
 
     /// What a handler that takes two seconds answers to a client that waits as long as it says.
     async fn status(patience: &str) -> Option<String> {
-        let slow = |_| async {
+        let slow = async {
             tokio::time::sleep(Duration::from_secs(2)).await;
             Response::default()
         };
-        let request = Request::builder().uri("/").header(HEADER, patience).body(Body::empty()).unwrap();
-        let response = within(request, slow).await;
+        let response = within(Some(HeaderValue::from_bytes(patience.as_bytes()).unwrap()), slow).await;
         response.headers().get("grpc-status").map(|code| code.to_str().unwrap().to_owned())
     }
 

@@ -3,27 +3,35 @@
 //! Every put and every read takes this way. So it is one future for each request, and no router: the layers of one, each with allocations of its own, would cost more than what is done here.
 
 use std::convert::Infallible;
+use std::pin::pin;
 use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, Request, Response, Version};
+use detcd_proto::etcdserverpb::RangeStreamResponse;
+use detcd_proto::etcdserverpb::kv_server::Kv;
 use detcd_server::respond::chunked_range::AcceptsChunks;
 use detcd_server::respond::reply_budget::SharedPermit;
 use http_body_util::BodyExt as _;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::codegen::BoxFuture;
 use tonic::server::NamedService;
 use tower_service::Service;
 
-use super::{chunked_body, compression, deadline};
+use super::{chunked_body, compression, deadline, shortcut};
 use crate::metrics::rpc::Rpcs;
 
 type Called = BoxFuture<Response<tonic::body::Body>, Infallible>;
 
+type AnyKv = dyn Kv<RangeStreamStream = ReceiverStream<Result<RangeStreamResponse, Status>>>;
+
 /// The services of a member.
 pub(crate) struct GrpcServices {
     services: Vec<Named>,
+    /// Who takes [usual puts](shortcut).
+    puts: Option<Box<AnyKv>>,
     rpcs: Arc<Rpcs>,
     /// Bytes of a message that they take.
     receive_max: usize,
@@ -48,7 +56,7 @@ pub(crate) fn has_type_of_grpc<B>(request: &Request<B>) -> bool {
 impl GrpcServices {
     /// No services yet. Messages have up to `receive_max` bytes.
     pub(crate) const fn new(rpcs: Arc<Rpcs>, receive_max: usize) -> Self {
-        Self { services: Vec::new(), rpcs, receive_max }
+        Self { services: Vec::new(), puts: None, rpcs, receive_max }
     }
 
     /// The same with one more. The ones that are asked most come first.
@@ -64,6 +72,11 @@ impl GrpcServices {
         let call = Box::new(move |request| service.clone().call(request));
         self.services.push(Named { name: S::NAME, call });
         self
+    }
+
+    /// The same with a shortcut to the KV service among them.
+    pub(crate) fn with_shortcut(self, kv: Box<AnyKv>) -> Self {
+        Self { puts: Some(kv), ..self }
     }
 
     /// Bytes of a message that they take.
@@ -82,11 +95,13 @@ impl GrpcServices {
     }
 
     /// Answers a request, and counts it.
-    pub(crate) async fn answer(&self, request: Request<Body>) -> Response<Body> {
-        let (mut request, call) = self.rpcs.begin(request);
+    pub(crate) async fn answer(&self, mut request: Request<Body>) -> Response<Body> {
+        let call = self.rpcs.begin(&mut request);
         request.extensions_mut().insert(AcceptsChunks);
         let is_packed = compression::unpack(&mut request, self.receive_max);
-        let answered = deadline::within(request, |request| self.call(request)).await;
+        // Borrowed and pinned: what is moved from one future into the next takes its room in both.
+        let patience = request.headers().get(deadline::HEADER).cloned();
+        let answered = deadline::within(patience, pin!(self.call(&mut request))).await;
         let response = keep_room(chunked_body::in_pieces(answered));
         let response = if is_packed { compression::pack(response) } else { response };
         let response = etcds_size_error(response, self.receive_max);
@@ -96,14 +111,19 @@ impl GrpcServices {
         }
     }
 
-    async fn call(&self, request: Request<Body>) -> Response<Body> {
+    async fn call(&self, request: &mut Request<Body>) -> Response<Body> {
+        if let Some(kv) = &self.puts
+            && let Some(putting) = shortcut::take_put(request, self.receive_max).await.map(|put| kv.put(put))
+        {
+            return shortcut::respond(putting.await);
+        }
         let path = request.uri().path();
         let Some(service) = self.find(path) else {
             let path = path.trim_start_matches('/');
             let service = path.rsplit_once('/').map_or("", |(service, _)| service);
             return Status::unimplemented(format!("unknown service {service}")).into_http();
         };
-        match (service.call)(request).await {
+        match (service.call)(std::mem::take(request)).await {
             Ok(response) => response.map(Body::new),
             Err(never) => match never {},
         }

@@ -184,6 +184,7 @@ pub(crate) fn serve_clients<B: Backend>(
     let watch = WatchServer::new(WatchService::new(member.clone()));
     let grpc = GrpcServices::new(Arc::clone(metrics.rpcs()), receive_max)
         .with(kv.max_decoding_message_size(receive_max).max_encoding_message_size(send_max))
+        .with_shortcut(Box::new(KvService::new(member.clone())))
         .with(AuthServer::new(AuthService::new(member.clone())).max_decoding_message_size(receive_max))
         .with(ClusterServer::new(ClusterService::new(member.clone())).max_decoding_message_size(receive_max))
         .with(watch.max_decoding_message_size(receive_max).max_encoding_message_size(send_max))

@@ -12,6 +12,7 @@ pub(crate) mod listeners;
 pub(crate) mod local;
 mod pings;
 pub(crate) mod resolver;
+mod shortcut;
 pub(crate) mod sockets;
 pub(crate) mod streams;
 pub(crate) mod takeover;

@@ -69,7 +69,8 @@ async fn a_request_is_counted_by_how_it_ends() {
         // Its client goes away in the middle of the answer, when the handler is done.
         (vec![http_body::Frame::data(Bytes::from_static(b"\0\0\0\0\x09a")), trailers("0")], 1),
     ] {
-        let (request, call) = rpcs.begin(request(PUT));
+        let mut request = request(PUT);
+        let call = rpcs.begin(&mut request);
         request.into_body().collect().await.expect("a body in memory");
         let mut body = call.expect("a known method").answered(response(frames)).into_body();
         for _ in 0..takes {
@@ -86,7 +87,7 @@ async fn a_request_is_counted_by_how_it_ends() {
 #[tokio::test]
 async fn an_error_without_a_message_counts_at_once() {
     let rpcs = Arc::new(Rpcs::new(false, SLOW));
-    let (_request, call) = rpcs.begin(request(PUT));
+    let call = rpcs.begin(&mut request(PUT));
     let mut refused = response(Vec::new());
     refused.headers_mut().insert("grpc-status", HeaderValue::from_static("99"));
     drop(call.expect("a known method").answered(refused));
@@ -96,7 +97,8 @@ async fn an_error_without_a_message_counts_at_once() {
 #[tokio::test]
 async fn a_stream_counts_its_messages_and_its_end() {
     let rpcs = Arc::new(Rpcs::new(false, SLOW));
-    let (request, call) = rpcs.begin(request(WATCH));
+    let mut request = request(WATCH);
+    let call = rpcs.begin(&mut request);
     request.into_body().collect().await.expect("a body in memory");
     let both = Bytes::from_static(b"\0\0\0\0\x01a\0\0\0\0\x02bc");
     let answer = call.expect("a known method").answered(response(vec![http_body::Frame::data(both), trailers("1")]));
@@ -111,8 +113,8 @@ fn only_grpc_to_known_methods_is_counted() {
     *plain.version_mut() = Version::HTTP_11;
     let mut json = request(PUT);
     json.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    for other in [plain, json, request("/etcdserverpb.KV/Nothing"), request("/metrics")] {
-        assert!(rpcs.begin(other).1.is_none());
+    for mut other in [plain, json, request("/etcdserverpb.KV/Nothing"), request("/metrics")] {
+        assert!(rpcs.begin(&mut other).is_none());
     }
     assert_eq!(seen(&rpcs, PUT), (0, 0, 0, Vec::new()));
 }
