@@ -18,6 +18,7 @@ DIRECTORY ?= /tmp/detcd-cluster
 PROGRAMS ?= detcd-server detcd-ctl
 # The name of earlier releases.
 OVERRIDES ?= $(LESS)
+IS_GUIDED = $(if $(PREBUILT),,$(filter-out 0,$(GUIDED)))
 # Where cargo puts releases. PREBUILT is a directory of programs to take instead, which are not built again.
 RELEASE = $(abspath $(or $(PREBUILT),$(or $(CARGO_TARGET_DIR),target)/release))
 # Of `run` and `cluster`: `quick` builds soonest, and `release` is for real work and for measuring.
@@ -50,8 +51,10 @@ KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2
 
 .PHONY: build programs run cluster install package install-test deploy-test upgrade-drill alert-test alert-drill check test sim report-check sim-test sim-coverage crash-images mutants model model-larger kills explore fuzz fuzz-coverage corpus conformance same-answers conformance-test clients second-opinion second-opinion-mutants bench bench-smoke start-times fix
 
+# GUIDED=1, also for the verbs that build first, makes a detcd that takes less CPU, for twice the time of building (bench/guided.sh; needs llvm-tools).
 build:
-	$(if $(PREBUILT),@true,cargo build --release $(addprefix -p ,$(sort $(PROGRAMS))))
+	$(if $(PREBUILT),@true,cargo build --release $(addprefix -p ,$(sort $(PROGRAMS) $(if $(IS_GUIDED),detcd-bench))))
+	$(if $(IS_GUIDED),./bench/guided.sh $(RELEASE))
 
 # In one call: built apart, they would have their libraries built apart, too.
 bench bench-smoke start-times: PROGRAMS += detcd-bench
