@@ -5,4 +5,5 @@ use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|input: &[u8]| {
     let _ = detcd_io::peer::snapshot_fuzz::receive(input);
+    let _ = detcd_io::peer::snapshot_fuzz::receive_rows(input);
 });

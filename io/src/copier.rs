@@ -4,7 +4,7 @@
 //! One copy is made at a time, in chunks with rests between, each synced, so that little of it is ever in the system's memory for a sync of the log to wait for. What was made is read between the
 //! chunks. It owns a thread in production because its calls block.
 //!
-//! A member gets a *stream* instead, which needs no disk and no rests. That does hold a read transaction, but only for a time that follows from its size: then it is given up, and the next
+//! A member gets a *stream* instead, of that file or of rows, which needs no disk and no rests. That does hold a read transaction, but only for a time that follows from its size: then it is given up, and the next
 //! copy for a member is a file.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -30,6 +30,7 @@ use crate::store::backend::{Backend, Frozen};
 use crate::store::export::Export;
 use crate::store::export_stream::ExportStream;
 use crate::store::online_copy::{Chunk, CopyPause};
+use crate::store::row_stream::RowEncoder;
 use crate::store::snapshot_metadata::read_metadata;
 
 /// How long a stream may hold the store, besides the time that its bytes take at the least rate.
@@ -55,11 +56,20 @@ pub enum CopyError {
 
 type MadeAnswer = oneshot::Sender<Result<Slot, CopyError>>;
 
+/// What a store travels as.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Format {
+    /// etcd's database file, which every member takes.
+    Bbolt,
+    /// Its rows ([`crate::store::row_stream`]), for a member that says it takes them.
+    Rows,
+}
+
 /// How a copy is kept.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Form {
     File,
-    Stream,
+    Stream(Format),
 }
 
 #[derive(Debug)]
@@ -86,6 +96,7 @@ pub struct StoreCopy {
 struct Slot {
     ended: mpsc::Sender<u64>,
     id: u64,
+    format: Format,
     size_bytes: u64,
     snapshot: Snapshot,
 }
@@ -122,6 +133,7 @@ enum Made<R, F> {
     File(F),
     /// With the time at which it is given up.
     Stream(Box<ExportStream<R>>, Instant),
+    Rows(Box<RowEncoder<R>>, Instant),
     GivenUp,
 }
 
@@ -135,6 +147,7 @@ impl<R: Frozen, F: File> Made<R, F> {
         match self {
             Self::File(file) => Ok(read(file, offset, bytes).await.map_err(Fault::disk("read", directory))?),
             Self::Stream(stream, _) => Ok(stream.read(offset, bytes, chunk)?),
+            Self::Rows(rows, _) => Ok(rows.read(bytes, chunk)?),
             Self::GivenUp => Err(CopyError::TooSlow),
         }
     }
@@ -142,6 +155,7 @@ impl<R: Frozen, F: File> Made<R, F> {
     fn held_until(&self) -> Option<Instant> {
         match self {
             Self::Stream(stream, until) => stream.is_reading().then_some(*until),
+            Self::Rows(rows, until) => rows.is_reading().then_some(*until),
             Self::File(_) | Self::GivenUp => None,
         }
     }
@@ -256,12 +270,12 @@ impl CopierHandle {
         self.make_as(Form::File).await
     }
 
-    /// The same for another member, which reads it once, in order, and at once.
+    /// The same for another member, which reads it once, in order, and at once. After one that was read too slowly it is a bbolt file, whatever `format` says.
     ///
     /// # Errors
     /// As [`Self::make`].
-    pub async fn stream(&self) -> Result<StoreCopy, CopyError> {
-        self.make_as(Form::Stream).await
+    pub async fn stream(&self, format: Format) -> Result<StoreCopy, CopyError> {
+        self.make_as(Form::Stream(format)).await
     }
 
     async fn make_as(&self, form: Form) -> Result<StoreCopy, CopyError> {
@@ -273,7 +287,13 @@ impl CopierHandle {
 }
 
 impl StoreCopy {
-    /// Its length.
+    /// What its bytes are.
+    #[must_use]
+    pub const fn format(&self) -> Format {
+        self.slot.format
+    }
+
+    /// The length of a bbolt file. Of rows it is only what they take in the store.
     #[must_use]
     pub const fn size_bytes(&self) -> u64 {
         self.slot.size_bytes
@@ -285,7 +305,7 @@ impl StoreCopy {
         &self.slot.snapshot
     }
 
-    /// So many bytes from `offset` on, or as many as there are. A stream may give fewer.
+    /// So many bytes from `offset` on, or as many as there are. A stream may give fewer, and none only at its end.
     ///
     /// # Errors
     /// The disk failed, or the member is stopping.
@@ -336,8 +356,8 @@ impl<B: Backend, D: Disk> Copier<B, D> {
         if self.copies.made.len() == limits::COPIES_MAX {
             tracing::warn!(copies = limits::COPIES_MAX, "a snapshot waits until a client has taken another one");
         }
-        let is_stream = form == Form::Stream && !std::mem::take(&mut self.copies.was_too_slow);
-        self.waiting.push_back((if is_stream { Form::Stream } else { Form::File }, answer));
+        let is_stream = form != Form::File && !std::mem::take(&mut self.copies.was_too_slow);
+        self.waiting.push_back((if is_stream { form } else { Form::File }, answer));
     }
 
     /// Begins a copy if somebody waits for one and there is a place for it.
@@ -353,7 +373,11 @@ impl<B: Backend, D: Disk> Copier<B, D> {
                 Form::File => {
                     create(&self.disk, self.directory.join(format!("tmp.snapshot-{}", self.newest))).await.map(Some)
                 }
-                Form::Stream => Ok(None),
+                Form::Stream(Format::Bbolt) => Ok(None),
+                Form::Stream(Format::Rows) => {
+                    let _ = answer.send(self.begin_rows().await.map_err(CopyError::from));
+                    continue;
+                }
             };
             let begun = file.and_then(|file| {
                 let frozen = self.store.freeze()?;
@@ -367,6 +391,22 @@ impl<B: Backend, D: Disk> Copier<B, D> {
                 Err(fault) => drop(answer.send(Err(fault.into()))),
             }
         }
+    }
+
+    /// Rows need not be measured, so they are there at once.
+    async fn begin_rows(&mut self) -> Result<Slot, Fault> {
+        let size_bytes = self.store.size().await?.in_use;
+        let frozen = self.store.freeze()?;
+        let snapshot = read_metadata(&frozen)?;
+        let made = Made::Rows(Box::new(RowEncoder::new(frozen)), Instant::now() + patience(size_bytes));
+        Ok(self.keep(made, size_bytes, snapshot))
+    }
+
+    /// Keeps the newest copy for as long as its slot lives.
+    fn keep(&mut self, made: Made<B::Frozen, D::File>, size_bytes: u64, snapshot: Snapshot) -> Slot {
+        let format = if matches!(made, Made::Rows(..)) { Format::Rows } else { Format::Bbolt };
+        self.copies.made.insert(self.newest, made);
+        Slot { ended: self.ended.0.clone(), id: self.newest, format, size_bytes, snapshot }
     }
 
     /// Copies a chunk.
@@ -393,23 +433,25 @@ impl<B: Backend, D: Disk> Copier<B, D> {
                 self.making = Some(making);
             }
             Ok(Some(finished)) => {
-                let (id, size_bytes) = (self.newest, finished.size_bytes);
+                let size_bytes = finished.size_bytes;
                 let made = match making.file {
                     Some((file, _)) => Made::File(file),
                     None => {
-                        let patience =
-                            STREAM_PATIENCE + Duration::from_secs(size_bytes / STREAM_BYTES_PER_SECOND_LEAST);
-                        Made::Stream(Box::new(ExportStream::new(making.frozen, finished)), began + patience)
+                        Made::Stream(Box::new(ExportStream::new(making.frozen, finished)), began + patience(size_bytes))
                     }
                 };
-                self.copies.made.insert(id, made);
-                let slot = Slot { ended: self.ended.0.clone(), id, size_bytes, snapshot: making.snapshot };
+                let slot = self.keep(made, size_bytes, making.snapshot);
                 // Nobody there: it comes back, is dropped, and so told to have ended.
                 let _ = making.answer.send(Ok(slot));
             }
             Err(fault) => drop(making.answer.send(Err(fault.into()))),
         }
     }
+}
+
+/// How long a stream of this size may hold the store.
+fn patience(size_bytes: u64) -> Duration {
+    STREAM_PATIENCE + Duration::from_secs(size_bytes / STREAM_BYTES_PER_SECOND_LEAST)
 }
 
 /// A file that nobody sees, and nothing of which is left when the process ends.

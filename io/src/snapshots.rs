@@ -1,6 +1,5 @@
 //! Whole stores on their way between members: what the driver and those who make, send and install them hand to each other.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -11,7 +10,7 @@ use tokio::sync::oneshot;
 
 use crate::copier::StoreCopy;
 use crate::gauges::Gauges;
-use crate::peer::SnapshotRefused;
+use crate::peer::{SentStore, SnapshotRefused};
 
 /// What those who carry whole stores have ready.
 #[derive(Debug)]
@@ -31,7 +30,7 @@ pub struct OutgoingSnapshot {
     pub copied: Option<StoreCopy>,
 }
 
-/// A file that was received, with the message that it came with.
+/// A store that was received, with the message that it came with.
 #[derive(Debug)]
 pub struct ReceivedSnapshot {
     /// The sender.
@@ -40,8 +39,8 @@ pub struct ReceivedSnapshot {
     pub message: Message,
     /// Where it stands.
     pub snapshot: Snapshot,
-    /// The file.
-    pub path: PathBuf,
+    /// The store.
+    pub store: SentStore,
     /// What the sender is told.
     pub answer: oneshot::Sender<Result<(), SnapshotRefused>>,
     /// Keeps others away.

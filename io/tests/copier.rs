@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use detcd_io::copier::{Copier, CopierHandle, CopyError, StoreCopy, copier};
+use detcd_io::copier::{Copier, CopierHandle, CopyError, Format, StoreCopy, copier};
 use detcd_io::disk::{Disk as _, MemoryDisk};
 use detcd_io::gauges::Gauges;
 use detcd_io::limits::{COPIES_MAX, COPY_ASKS_MAX};
@@ -152,7 +152,7 @@ async fn bytes_of(copy: &StoreCopy) -> Result<Vec<u8>, CopyError> {
 #[tokio::test(start_paused = true)]
 async fn a_stream_is_the_same_file_without_the_disk() {
     let (copies, disk) = of_many_rows().await;
-    let stream = copies.stream().await.expect("a stream");
+    let stream = copies.stream(Format::Bbolt).await.expect("a stream");
     let streamed = bytes_of(&stream).await.expect("it can be read");
     assert_eq!((streamed.len() as u64, disk.syncs()), (stream.size_bytes(), 0));
     assert!(streamed == bytes_of(&copies.make().await.expect("a file")).await.expect("it can be read"));
@@ -161,10 +161,13 @@ async fn a_stream_is_the_same_file_without_the_disk() {
 #[tokio::test(start_paused = true)]
 async fn who_is_too_slow_for_a_stream_gets_a_file_next() {
     let (copies, _disk) = of_many_rows().await;
-    for is_stream in [true, false, true] {
-        let copy = copies.stream().await.expect("a copy");
-        tokio::time::sleep(Duration::from_secs(60)).await;
-        let read = bytes_of(&copy).await.map(drop);
-        assert!(if is_stream { matches!(read, Err(CopyError::TooSlow)) } else { read.is_ok() }, "{read:?}");
+    for format in [Format::Bbolt, Format::Rows] {
+        for is_stream in [true, false] {
+            let copy = copies.stream(format).await.expect("a copy");
+            assert_eq!(copy.format(), if is_stream { format } else { Format::Bbolt });
+            tokio::time::sleep(Duration::from_secs(60)).await;
+            let read = bytes_of(&copy).await.map(drop);
+            assert!(if is_stream { matches!(read, Err(CopyError::TooSlow)) } else { read.is_ok() }, "{read:?}");
+        }
     }
 }

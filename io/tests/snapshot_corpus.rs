@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use detcd_io::peer::snapshot_fuzz::{Outcome, body, receive};
+use detcd_io::peer::snapshot_fuzz::{Outcome, body, receive, receive_rows, rows_of};
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
@@ -19,6 +19,12 @@ fn input_of(choices: u8, database: &str) -> Vec<u8> {
     [&[choices][..], &body(&fs::read(root().join(database)).unwrap())].concat()
 }
 
+/// The same as rows.
+fn rows(choices: u8, name: &str) -> Vec<u8> {
+    let database = fs::read(root().join(format!("tests/golden/etcd/{name}/member/snap/db"))).unwrap();
+    [&[choices][..], &rows_of(&database)].concat()
+}
+
 /// Whole, and with each trouble, in small steps and large ones.
 #[test]
 fn a_store_of_etcd_is_taken_over_unless_something_goes_wrong() {
@@ -26,8 +32,10 @@ fn a_store_of_etcd_is_taken_over_unless_something_goes_wrong() {
         for step in [0, 63] {
             let came_to = |trouble: u8| receive(&input(trouble + step * 4, name));
             assert!(matches!(came_to(0), Outcome::Staged { rows } if rows > 3), "{name}: {:?}", came_to(0));
+            assert!(matches!(receive_rows(&rows(step * 4, name)), Outcome::Staged { rows } if rows > 3), "{name}");
             for trouble in 1..4 {
                 assert!(matches!(came_to(trouble), Outcome::Refused(_)), "{name}: {:?}", came_to(trouble));
+                assert!(matches!(receive_rows(&rows(trouble + step * 4, name)), Outcome::Refused(_)), "{name}");
             }
         }
     }
@@ -50,6 +58,17 @@ fn what_is_damaged_is_refused_and_leaves_nothing() {
 }
 
 #[test]
+fn rows_that_are_changed_under_right_checksums_keep_every_promise() {
+    let sound = rows(0, "young");
+    let changed = (1..sound.len()).step_by(3).map(|place| {
+        let mut changed = sound.clone();
+        changed[place] ^= 0x41;
+        receive_rows(&changed)
+    });
+    assert!(changed.filter(|outcome| matches!(outcome, Outcome::Refused(_))).count() > 50);
+}
+
+#[test]
 fn the_corpus_keeps_every_promise() {
     let directory = root().join("fuzz/seeds/snapshot");
     if std::env::var("WRITE_SEEDS").is_ok() {
@@ -57,12 +76,15 @@ fn the_corpus_keeps_every_promise() {
         for name in ["young", "learner"] {
             fs::write(directory.join(name), input(0, name)).unwrap();
         }
+        fs::write(directory.join("rows"), rows(0, "young")).unwrap();
         fs::write(directory.join("levels"), input_of(0, "fuzz/seeds/bbolt/small-pages")).unwrap();
         fs::write(directory.join("cut"), &input(1, "young")[..300]).unwrap();
     }
     let mut staged = 0;
     for entry in fs::read_dir(directory).unwrap() {
-        staged += usize::from(matches!(receive(&fs::read(entry.unwrap().path()).unwrap()), Outcome::Staged { .. }));
+        let input = fs::read(entry.unwrap().path()).unwrap();
+        let outcomes = [receive(&input), receive_rows(&input)];
+        staged += outcomes.iter().filter(|outcome| matches!(outcome, Outcome::Staged { .. })).count();
     }
-    assert!(staged >= 2);
+    assert!(staged >= 3);
 }

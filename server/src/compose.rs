@@ -6,7 +6,7 @@ use std::time::Duration;
 use detcd_core::ids::MemberId;
 use detcd_io::boot::execute::Booted;
 use detcd_io::boot::inspect::DataDirLock;
-use detcd_io::copier::{Copier, CopierHandle, copier};
+use detcd_io::copier::{Copier, CopierHandle, Format, copier};
 use detcd_io::disk::Disk;
 use detcd_io::driver::{Driver, Parts, Peers, Settings, SnapshotQueues, WorkerQueues};
 use detcd_io::entropy::Entropy;
@@ -80,7 +80,7 @@ pub struct SnapshotWorkers<D: Disk, B: Backend> {
 
 /// The snapshot workers' ends of their queues to the driver.
 struct SnapshotWorkerQueues {
-    wanted: mpsc::Receiver<MemberId>,
+    wanted: mpsc::Receiver<(MemberId, Format)>,
     installs: mpsc::Receiver<install_snapshot::Job>,
     carried: mpsc::Sender<SnapshotEvent>,
 }

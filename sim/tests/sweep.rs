@@ -4,6 +4,7 @@
 use std::fmt::Debug;
 use std::sync::Mutex;
 
+use detcd_io::copier::Format;
 use detcd_sim::check::Violation;
 use detcd_sim::cluster::sweep::{self as between, Struck};
 use detcd_sim::machine::{At, Crash, CrashPoint, Side};
@@ -72,8 +73,9 @@ fn and_another_one_at_every_call_of_the_start_that_follows() {
 }
 
 /// A member that was away is sent a store and installs it; another one joins, is promoted, and the first leaves.
-fn sweep_between(struck: Struck) {
-    let options = between::scenario();
+fn sweep_between(struck: Struck, format: Format) {
+    let mut options = between::scenario();
+    options.cluster.snapshot_format = Some(format);
     let played = between::play(&options, None, (struck, None), Lines::Forget);
     let calls = played.expect("nothing goes wrong without a crash").calls;
     assert!(calls.clone().count() >= CALLS_LEAST, "only {calls:?}");
@@ -83,17 +85,18 @@ fn sweep_between(struck: Struck) {
 
 #[test]
 fn a_member_survives_a_crash_at_every_call_while_it_is_sent_a_store() {
-    sweep_between(Struck::Receiver);
+    sweep_between(Struck::Receiver, Format::Rows);
+    sweep_between(Struck::Receiver, Format::Bbolt);
 }
 
 #[test]
 fn and_at_every_call_while_it_sends_one_and_changes_the_membership() {
-    sweep_between(Struck::Sender);
+    sweep_between(Struck::Sender, Format::Rows);
 }
 
 #[test]
 fn and_at_every_call_while_it_joins() {
-    sweep_between(Struck::Joiner);
+    sweep_between(Struck::Joiner, Format::Rows);
 }
 
 /// What the sweeps are about does happen in them: the crash that waits for it comes.

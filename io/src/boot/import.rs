@@ -185,7 +185,7 @@ pub(crate) async fn receive<D: Disk, B: Backend>(
     if digest_of(store)? != copied {
         return Err(source.unfit("what was copied is not what was read".to_owned()));
     }
-    let loaded = Store::load(store.clone(), rules).await?;
+    let loaded = Store::load_in_turns(store.clone(), rules).await?;
     let members = Configuration::of(&loaded.membership());
     if members != *configuration {
         return Err(source.unfit(format!("its members are {members}, the snapshot's {configuration}")));

@@ -39,6 +39,7 @@ use self::pending_requests::PendingRequests;
 use self::timers::Timers;
 use self::wait::{Queues, Wake};
 use crate::clock::Instant;
+use crate::copier::Format;
 use crate::entropy::Entropy;
 use crate::fault::Fault;
 use crate::handle::{DriverHandle, Progress, ProposeError, Request, RequestIds};
@@ -97,8 +98,8 @@ pub struct WorkerQueues {
 /// The driver's ends of its queues to those who carry whole stores.
 #[derive(Debug)]
 pub struct SnapshotQueues {
-    /// To the snapshot sender: who needs a copy of the store.
-    pub wanted: mpsc::Sender<MemberId>,
+    /// To the snapshot sender: who needs a copy of the store, and as what.
+    pub wanted: mpsc::Sender<(MemberId, Format)>,
     /// To the installer.
     pub installs: mpsc::Sender<install_snapshot::Job>,
     /// From both.
@@ -275,8 +276,8 @@ impl<B: Backend> Driver<B> {
             Incoming::Message { from, message } => return self.receive(from, message).map(drop),
             Incoming::Unreachable { member } => Input::Unreachable { member },
             Incoming::SnapshotSent { to, is_received } => Input::SnapshotSent { to, is_received },
-            Incoming::Snapshot { from, message, path, answer } => {
-                return self.on_snapshot_received(from, message, path, answer);
+            Incoming::Snapshot { from, message, store, answer } => {
+                return self.on_snapshot_received(from, message, store, answer);
             }
             Incoming::Removed { by } => {
                 if self.turnover.removed_due.is_none() {

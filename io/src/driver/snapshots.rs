@@ -1,7 +1,6 @@
 //! Stores on their way between members, seen from the driver: copies go out with the message that the engine makes for them, and what a leader sent is made ready
 //! before the engine hears of it.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use detcd_core::ids::MemberId;
@@ -13,7 +12,7 @@ use tokio::sync::oneshot;
 use super::Driver;
 use crate::clock::Instant;
 use crate::fault::Fault;
-use crate::peer::SnapshotRefused;
+use crate::peer::{SentStore, SnapshotRefused};
 use crate::snapshots::OutgoingSnapshot;
 use crate::snapshots::{InstallGuard, ReceivedSnapshot, StagedStore};
 use crate::store::backend::Backend;
@@ -27,7 +26,8 @@ const BUSY: &str = "another snapshot is being installed";
 impl<B: Backend> Driver<B> {
     /// Has a copy made for a member. Answers what the engine is told if that cannot be.
     pub(super) fn ask_for_copy(&self, to: MemberId) -> Option<Input> {
-        let asked = self.durable.lines.snapshot_workers.wanted.try_send(to);
+        let format = self.line.transport().snapshot_format(to);
+        let asked = self.durable.lines.snapshot_workers.wanted.try_send((to, format));
         asked.is_err().then_some(Input::SnapshotMade { to, snapshot: None })
     }
 
@@ -69,35 +69,41 @@ impl<B: Backend> Driver<B> {
         &mut self,
         from: MemberId,
         message: Message,
-        path: PathBuf,
+        store: SentStore,
         answer: oneshot::Sender<Result<(), SnapshotRefused>>,
     ) -> Result<(), Fault> {
         let refused = |text: &str| Err(SnapshotRefused::Refused(text.to_owned()));
-        let lines = &self.durable.lines;
         let Message::Snapshot { snapshot, .. } = &message else {
             let _ = answer.send(refused("wrong raft message type"));
-            let _ = lines.snapshot_workers.installs.try_send(Job::Drop(path));
+            self.throw_away(store);
             return Ok(());
         };
         if snapshot.mark.index <= self.raft.commit() {
-            let _ = lines.snapshot_workers.installs.try_send(Job::Drop(path));
+            self.throw_away(store);
             self.receive(from, message)?;
             let _ = answer.send(Ok(()));
             return Ok(());
         }
         let snapshot = snapshot.clone();
         let Some(under_way) = InstallGuard::new(self.handle.shared_gauges()) else {
-            let _ = lines.snapshot_workers.installs.try_send(Job::Drop(path));
+            self.throw_away(store);
             let _ = answer.send(refused(BUSY));
             return Ok(());
         };
-        let job = Job::Stage(ReceivedSnapshot { from, message, snapshot, path, answer, under_way });
-        if let Err(full) = lines.snapshot_workers.installs.try_send(job)
+        let job = Job::Stage(ReceivedSnapshot { from, message, snapshot, store, answer, under_way });
+        if let Err(full) = self.durable.lines.snapshot_workers.installs.try_send(job)
             && let Job::Stage(ReceivedSnapshot { answer, .. }) = full.into_inner()
         {
             let _ = answer.send(refused(BUSY));
         }
         Ok(())
+    }
+
+    fn throw_away(&self, store: SentStore) {
+        if let SentStore::File(path) = store {
+            // The next start would remove it, too.
+            let _ = self.durable.lines.snapshot_workers.installs.try_send(Job::Drop(path));
+        }
     }
 
     /// A store that a leader sent is ready: the engine decides whether it counts.

@@ -25,12 +25,13 @@ pub mod stream;
 
 use std::path::PathBuf;
 
+use bytes::Bytes;
 use detcd_core::ids::MemberId;
 use detcd_core::raft::Message;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 
 use crate::clock::Instant;
-use crate::copier::StoreCopy;
+use crate::copier::{Format, StoreCopy};
 
 pub use directory::{Directory, PeerStatus};
 pub use inbox::{Inbox, InboxReceiver, inbox};
@@ -68,11 +69,20 @@ pub enum Incoming {
         from: MemberId,
         /// The message, which stands for the log.
         message: Message,
-        /// The store as a bbolt file: all the bytes that were sent, synced, the name as well. From here on the file is the receiver's to rename or remove.
-        path: PathBuf,
+        /// The store.
+        store: SentStore,
         /// What the sender is told; dropped, it is told that the member is stopping.
         answer: oneshot::Sender<Result<(), SnapshotRefused>>,
     },
+}
+
+/// A store that a leader sends.
+#[derive(Debug)]
+pub enum SentStore {
+    /// A bbolt file: all the bytes that were sent, synced, the name as well. From here on it is the receiver's to remove.
+    File(PathBuf),
+    /// Rows that are still arriving. Dropped, they are not wanted.
+    Rows(mpsc::Receiver<Bytes>),
 }
 
 /// Why a snapshot was not taken, in the words that its sender is told.
@@ -102,6 +112,11 @@ pub struct Peer {
 pub trait Transport: Send + Sync + 'static {
     /// Sends a message.
     fn send(&self, to: MemberId, message: Message);
+
+    /// What this member takes a store as, as far as is known.
+    fn snapshot_format(&self, _of: MemberId) -> Format {
+        Format::Bbolt
+    }
 
     /// Sends a snapshot, with the store as it was copied after the message's place in the log was applied. Comes back as [`Incoming::SnapshotSent`].
     fn send_snapshot(&self, to: MemberId, message: Message, copy: StoreCopy);

@@ -4,7 +4,9 @@
 //! refused, nothing is left; how the body is cut makes no difference, and nothing is set aside for what was only announced.
 //!
 //! The first byte chooses what goes wrong besides and how the body is cut. Since no message fits a database by chance, what is behind the message is tried once more with metas that check out, behind a
-//! message that fits it.
+//! message that fits it. [`receive_rows`] does the same for a store that comes as rows.
+
+mod rows;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -19,11 +21,13 @@ use detcd_core::raft::{Configuration, LogPosition, Message, Snapshot};
 use prost::Message as _;
 use tokio::sync::{mpsc, oneshot};
 
+pub use self::rows::{receive_rows, rows_of};
 use super::snapshot_head::{Head, SnapshotHead, SnapshotRejection, accept};
-use super::snapshot_receiver::{SnapshotReceiverHandle, receiver};
-use super::{Directory, codec};
+use super::snapshot_receiver::{ReceivingFile, SnapshotReceiverHandle, receiver};
+use super::{Directory, SentStore, codec};
 use crate::bbolt;
 use crate::boot::inspect::MemberPaths;
+use crate::copier::Format;
 use crate::disk::{Disk, MemoryDisk};
 use crate::fault::Fault;
 use crate::gauges::Gauges;
@@ -76,15 +80,20 @@ struct Plan {
     step: usize,
 }
 
+/// What the first byte chooses, and the others.
+fn planned(input: &[u8]) -> (Plan, &[u8]) {
+    let (first, rest) = input.split_first().unwrap_or((&0, &[]));
+    let trouble = [Trouble::Nothing, Trouble::Cut, Trouble::Spool, Trouble::Stage][usize::from(first % 4)];
+    (Plan { trouble, step: 16 + usize::from(first / 4) * 64 }, rest)
+}
+
 /// Takes the bytes for a body, and answers for them as they are.
 ///
 /// # Panics
 /// If one of the promises above is broken: then there is a bug.
 #[must_use]
 pub fn receive(input: &[u8]) -> Outcome {
-    let (first, body) = input.split_first().unwrap_or((&0, &[]));
-    let trouble = [Trouble::Nothing, Trouble::Cut, Trouble::Spool, Trouble::Stage][usize::from(first % 4)];
-    let plan = Plan { trouble, step: 16 + usize::from(first / 4) * 64 };
+    let (plan, body) = planned(input);
     let outcome = take(body, plan);
     let _ = take(&fitting(body), plan);
     outcome
@@ -107,7 +116,11 @@ fn fitting(bytes: &[u8]) -> Vec<u8> {
 
 /// Where a store stands, by the way that a start would find it out.
 pub(crate) fn described(database: &[u8]) -> Option<Snapshot> {
-    let store = ready(Store::load(MemoryBackend::holding(tables(database)?), rules())).ok()?;
+    snapshot_of(tables(database)?)
+}
+
+fn snapshot_of(tables: Tables) -> Option<Snapshot> {
+    let store = ready(Store::load(MemoryBackend::holding(tables), rules())).ok()?;
     let (applied, configuration) = (store.applied(), Configuration::of(&store.membership()));
     Some(Snapshot { mark: LogPosition::new(applied.index, applied.term), configuration })
 }
@@ -151,7 +164,17 @@ fn take(body: &[u8], plan: Plan) -> Outcome {
     };
     let mark = announced.snapshot.mark;
     let world = World::new();
-    let result = world.receive(announced, &database, plan);
+    let result = world.receive(announced, (&database, Format::Bbolt), plan);
+    judge(&world, (mark, plan), result, || tables(&database))
+}
+
+/// Looks at what is left in `world` after a store with the rows `sent` came to `result`.
+fn judge(
+    world: &World,
+    (mark, plan): (LogPosition, Plan),
+    result: Result<(), String>,
+    sent: impl FnOnce() -> Option<Tables>,
+) -> Outcome {
     assert!(plan.trouble == Trouble::Nothing || result.is_err(), "{plan:?}");
     let (member, snap) = (world.names(&world.places.member()), world.names(&world.places.snap()));
     match result {
@@ -163,7 +186,7 @@ fn take(body: &[u8], plan: Plan) -> Outcome {
                 let rows = tables.iter().filter(|((bucket, _), _)| *bucket != Bucket::Meta);
                 rows.map(|(key, value)| (key.clone(), value.clone())).collect::<Vec<_>>()
             };
-            assert_eq!(Some(but_meta(&shelved)), tables(&database).map(|sent| but_meta(&sent)));
+            assert_eq!(Some(but_meta(&shelved)), sent().map(|sent| but_meta(&sent)));
             Outcome::Staged { rows: shelved.len() }
         }
         Err(why) => {
@@ -198,25 +221,46 @@ impl World {
     }
 
     /// The way that a body goes: the receiver, then the installer, each as a task of its own.
-    fn receive(&self, announced: SnapshotHead, database: &Bytes, plan: Plan) -> Result<(), String> {
+    fn receive(&self, announced: SnapshotHead, sent: (&Bytes, Format), plan: Plan) -> Result<(), String> {
         let (receiver, receiver_handle) = receiver(self.disk.clone(), &self.places.snap());
         let (jobs, todo) = mpsc::channel(1);
         let (done, staged) = mpsc::channel(1);
         let store = ready(Store::load(self.shelf.clone(), rules())).expect("an empty store");
         let installer = Installer::new(store, self.disk.clone(), self.places.clone(), (todo, done));
-        let work = self.take_in(announced, (database, plan), receiver_handle, (jobs, staged));
+        let work = self.take_in(announced, (sent, plan), receiver_handle, (jobs, staged));
         alongside(work, vec![Box::pin(receiver.run()), Box::pin(installer.run())])
     }
 
     async fn take_in(
         &self,
         announced: SnapshotHead,
-        (database, plan): (&Bytes, Plan),
+        ((bytes, format), plan): ((&Bytes, Format), Plan),
         receiver_handle: SnapshotReceiverHandle,
         (jobs, mut staged): (mpsc::Sender<Job>, mpsc::Receiver<SnapshotEvent>),
     ) -> Result<(), String> {
         let SnapshotHead { from, message, snapshot } = announced;
-        let mut incoming = receiver_handle.begin(snapshot.mark.index).expect("nobody else is served");
+        let store = match format {
+            Format::Bbolt => {
+                self.save(receiver_handle.begin(snapshot.mark.index).expect("nobody else is served"), bytes, plan)
+                    .await?
+            }
+            Format::Rows => rows::arriving(bytes, plan),
+        };
+        if matches!(plan.trouble, Trouble::Spool | Trouble::Stage) {
+            self.disk.fail_syncs(1);
+        }
+        let (answer, answered) = oneshot::channel();
+        let under_way = InstallGuard::new(Arc::new(Gauges::default())).expect("the first one");
+        let received = ReceivedSnapshot { from, message, snapshot, store, answer, under_way };
+        jobs.send(Job::Stage(received)).await.map_err(|_| "nobody takes it".to_owned())?;
+        tokio::select! {
+            biased;
+            _ = staged.recv() => Ok(()),
+            told = answered => Err(format!("{told:?}")),
+        }
+    }
+
+    async fn save(&self, mut incoming: ReceivingFile, database: &Bytes, plan: Plan) -> Result<SentStore, String> {
         for chunk in database.chunks(plan.step) {
             incoming.write(Bytes::copy_from_slice(chunk)).await.map_err(|error| error.to_string())?;
         }
@@ -227,18 +271,7 @@ impl World {
         }
         let (path, _turn) = incoming.finish().await.map_err(|error| error.to_string())?;
         assert_eq!(self.disk.bytes(&path).as_deref(), Some(&database[..]));
-        if plan.trouble == Trouble::Stage {
-            self.disk.fail_syncs(1);
-        }
-        let (answer, answered) = oneshot::channel();
-        let under_way = InstallGuard::new(Arc::new(Gauges::default())).expect("the first one");
-        let received = ReceivedSnapshot { from, message, snapshot, path, answer, under_way };
-        jobs.send(Job::Stage(received)).await.map_err(|_| "nobody takes it".to_owned())?;
-        tokio::select! {
-            biased;
-            _ = staged.recv() => Ok(()),
-            told = answered => Err(format!("{told:?}")),
-        }
+        Ok(SentStore::File(path))
     }
 }
 

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use detcd_core::ids::Index;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
-use super::limits;
+use super::{SentStore, limits};
 use crate::disk::{Access, Disk, File};
 use crate::fault::Fault;
 
@@ -79,11 +79,23 @@ impl SnapshotReceiverHandle {
     /// Begins a file for the store as of `index`; `None` while another is under way, or if the member is stopping.
     #[must_use]
     pub fn begin(&self, index: Index) -> Option<ReceivingFile> {
-        let turn = Turn(Arc::clone(&self.turn).try_acquire_owned().ok()?);
+        let turn = self.take_turn()?;
         let (parts, taken) = mpsc::channel(limits::SPOOL_PARTS_MAX);
         let (done, is_done) = oneshot::channel();
         self.jobs.try_send(Job { index, parts: taken, done }).ok()?;
         Some(ReceivingFile { parts, done: is_done, turn })
+    }
+
+    /// Makes the way for a store that comes as rows and needs no file; `None` while another is under way.
+    #[must_use]
+    pub fn begin_rows(&self) -> Option<(mpsc::Sender<Bytes>, SentStore, Turn)> {
+        let turn = self.take_turn()?;
+        let (parts, taken) = mpsc::channel(limits::SPOOL_PARTS_MAX);
+        Some((parts, SentStore::Rows(taken), turn))
+    }
+
+    fn take_turn(&self) -> Option<Turn> {
+        Arc::clone(&self.turn).try_acquire_owned().ok().map(Turn)
     }
 }
 

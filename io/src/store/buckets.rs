@@ -14,6 +14,9 @@ use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, k
 
 use crate::codec::wire;
 
+/// What our tables take as a key.
+pub(crate) const KEY_BYTES_MAX: usize = 511;
+
 /// One of etcd's top-level buckets.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum Bucket {

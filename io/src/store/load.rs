@@ -29,6 +29,7 @@ use crate::clock::Instant;
 use crate::codec::{downgrade, member};
 use crate::fault::Fault;
 use crate::stats::StoreStats;
+use crate::turn;
 
 impl<B: Backend> Store<B> {
     /// Opens what `backend` holds.
@@ -39,12 +40,26 @@ impl<B: Backend> Store<B> {
         Self::load_in_steps_of(IndexLoader::ROWS_MAX, backend, rules, None).await
     }
 
+    /// The same while the member serves: other threads go first, again and again.
+    pub(crate) async fn load_in_turns(backend: B, rules: LeaseSettings) -> Result<Self, Fault> {
+        Self::load_with((IndexLoader::ROWS_MAX, turn::yield_processor), backend, rules, None).await
+    }
+
     /// The same, with so many rows worked into the index at a time, or none if `saved` is of this store.
     ///
     /// # Errors
     /// As above.
     pub async fn load_in_steps_of(
         rows_max: usize,
+        backend: B,
+        rules: LeaseSettings,
+        saved: Option<SavedIndex>,
+    ) -> Result<Self, Fault> {
+        Self::load_with((rows_max, || ()), backend, rules, saved).await
+    }
+
+    async fn load_with(
+        (rows_max, between_turns): (usize, fn()),
         backend: B,
         rules: LeaseSettings,
         saved: Option<SavedIndex>,
@@ -60,7 +75,8 @@ impl<B: Backend> Store<B> {
             outdated => {
                 // Before the other one takes as much memory.
                 drop(outdated);
-                let (index, last) = load_index(rows_max, &backend, &mut leases)?;
+                let rows = IndexLoader::in_steps_of(rows_max).in_turns(between_turns);
+                let (index, last) = load_index(rows, &backend, &mut leases)?;
                 (index, last, "rows")
             }
         };
@@ -166,8 +182,12 @@ fn load_leases<B: Backend>(backend: &B) -> Result<LeaseTable, Fault> {
 }
 
 /// One pass over the rows, in revision order; keys are attached to their leases on the way. Returns the newest main revision.
-fn load_index<B: Backend>(rows_max: usize, backend: &B, leases: &mut LeaseTable) -> Result<(KeyIndex, i64), Fault> {
-    let (mut rows, mut last, mut broken) = (IndexLoader::in_steps_of(rows_max), 0, None);
+fn load_index<B: Backend>(
+    mut rows: IndexLoader,
+    backend: &B,
+    leases: &mut LeaseTable,
+) -> Result<(KeyIndex, i64), Fault> {
+    let (mut last, mut broken) = (0, None);
     all(backend, Bucket::Key, &mut |key, value| match load_row(&mut rows, leases, key, value) {
         Ok(main) => {
             last = main;

@@ -26,6 +26,7 @@ pub mod meta;
 pub mod online_copy;
 pub mod overlay;
 pub mod recent_revisions;
+pub mod row_stream;
 pub mod snapshot_metadata;
 pub mod tenants;
 pub mod tokens;

@@ -1,8 +1,10 @@
 //! Stores that leaders send: checked, and made into a store of ours beside the present one.
 //!
-//! A received file becomes `member/lmdb.received-<index>-<term>`, whole, durable and loaded, before Raft hears of the snapshot. When the log's record of the snapshot is durable, the committer
+//! A received file, or a stream of rows, becomes `member/lmdb.received-<index>-<term>`, whole, durable and loaded, before Raft hears of the snapshot. When the log's record of the snapshot is durable, the committer
 //! renames the file into the store, and the member goes on with it (`store::install`). Until the record is durable the file is an orphan that the next start throws away; from then on it is
 //! the store, whatever crashes in between (`boot::received`).
+
+mod rows;
 
 use std::path::{Path, PathBuf};
 
@@ -16,10 +18,9 @@ use crate::boot::received;
 use crate::disk::shrink::shrink;
 use crate::disk::{Access, Disk};
 use crate::fault::Fault;
-use crate::peer::SnapshotRefused;
+use crate::peer::{SentStore, SnapshotRefused};
 use crate::snap;
-use crate::snapshots::SnapshotEvent;
-use crate::snapshots::{ReceivedSnapshot, StagedStore};
+use crate::snapshots::{ReceivedSnapshot, SnapshotEvent, StagedStore};
 use crate::store::Store;
 use crate::store::backend::Backend;
 use crate::wal;
@@ -27,7 +28,7 @@ use crate::wal;
 /// What the driver asks for.
 #[derive(Debug)]
 pub enum Job {
-    /// Make a store of this file.
+    /// Make a store of this.
     Stage(ReceivedSnapshot),
     /// Remove a file that was received and is not wanted.
     Drop(PathBuf),
@@ -35,7 +36,7 @@ pub enum Job {
     Forget(LogPosition),
 }
 
-/// The task that makes stores of received files, one at a time. Its calls block.
+/// The task that makes stores of what was received, one at a time. Its calls block.
 pub struct Installer<B: Backend, D: Disk> {
     store: Store<B>,
     disk: D,
@@ -55,26 +56,11 @@ impl<B: Backend, D: Disk> Installer<B, D> {
         Self { store, disk, places, jobs, staged }
     }
 
-    /// Works until nobody sends files any more.
+    /// Works until nobody sends jobs any more.
     pub async fn run(mut self) {
         while let Some(job) = self.jobs.recv().await {
             match job {
-                Job::Stage(received) => {
-                    let path = received.path.clone();
-                    match self.stage(&received).await {
-                        Ok(()) => {
-                            // Nobody takes it only if the driver is gone.
-                            let _ = self.staged.send(SnapshotEvent::Staged(StagedStore { received })).await;
-                            self.remove_large(&path).await;
-                        }
-                        Err(fault) => {
-                            // Before the answer: the next attempt needs the room.
-                            self.remove_large(&path).await;
-                            tracing::error!(%fault, from = %received.from, "a snapshot cannot be taken over");
-                            let _ = received.answer.send(Err(SnapshotRefused::Refused(fault.to_string())));
-                        }
-                    }
-                }
+                Job::Stage(received) => self.on_stage(received).await,
                 Job::Drop(path) => self.remove(&path).await,
                 Job::Forget(mark) => {
                     drop(self.store.staged().take());
@@ -84,8 +70,29 @@ impl<B: Backend, D: Disk> Installer<B, D> {
         }
     }
 
-    /// Removes a file as large as a store bit by bit, so that nobody's sync waits for all of it.
-    async fn remove_large(&self, path: &Path) {
+    async fn on_stage(&self, mut received: ReceivedSnapshot) {
+        let file = match &received.store {
+            SentStore::File(path) => Some(path.clone()),
+            SentStore::Rows(_) => None,
+        };
+        match self.stage(&mut received).await {
+            Ok(()) => {
+                // Nobody takes it only if the driver is gone.
+                let _ = self.staged.send(SnapshotEvent::Staged(StagedStore { received })).await;
+                self.remove_large(file.as_deref()).await;
+            }
+            Err(fault) => {
+                // Before the answer: the next attempt needs the room.
+                self.remove_large(file.as_deref()).await;
+                tracing::error!(%fault, from = %received.from, "a snapshot cannot be taken over");
+                let _ = received.answer.send(Err(SnapshotRefused::Refused(fault.to_string())));
+            }
+        }
+    }
+
+    /// Removes a file as large as a store, if there is one, bit by bit, so that nobody's sync waits for all of it.
+    async fn remove_large(&self, file: Option<&Path>) {
+        let Some(path) = file else { return };
         let emptied = async { shrink(self.disk.open(path, Access::Write).await?).await };
         if let Err(error) = emptied.await {
             tracing::warn!(%error, path = %path.display(), "cannot give back the room of a received store bit by bit");
@@ -100,7 +107,7 @@ impl<B: Backend, D: Disk> Installer<B, D> {
         }
     }
 
-    async fn stage(&self, received: &ReceivedSnapshot) -> Result<(), Fault> {
+    async fn stage(&self, received: &mut ReceivedSnapshot) -> Result<(), Fault> {
         let backend = self.store.backend();
         let copy = backend.beside().await?;
         match self.fill(&copy, received).await {
@@ -117,10 +124,13 @@ impl<B: Backend, D: Disk> Installer<B, D> {
     }
 
     /// Makes `copy` the store that was received, and the `.snap` file that goes with it.
-    async fn fill(&self, copy: &B, received: &ReceivedSnapshot) -> Result<Store<B>, Fault> {
+    async fn fill(&self, copy: &B, received: &mut ReceivedSnapshot) -> Result<Store<B>, Fault> {
         let Snapshot { mark, configuration } = &received.snapshot;
         let rules = *self.store.lease_rules();
-        let loaded = receive(&self.disk, &received.path, copy, rules, &received.snapshot).await?;
+        let loaded = match &mut received.store {
+            SentStore::File(path) => receive(&self.disk, path, copy, rules, &received.snapshot).await?,
+            SentStore::Rows(parts) => rows::receive((parts, &self.staged), copy, rules, &received.snapshot).await?,
+        };
         // Before the log's record of it, as in etcd: a record without its file would be worse than a file without a record.
         let conf_state = wal::entry::conf_state(configuration);
         let data = snap::membership::json(&loaded.membership()).into();

@@ -7,6 +7,7 @@ use axum::http::header::{HeaderName, HeaderValue};
 use axum::http::request::Builder;
 use detcd_core::ids::MemberId;
 use detcd_core::membership::Version;
+use detcd_io::copier::Format;
 use detcd_server::context::VERSION;
 
 pub(super) const CLUSTER: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
@@ -15,6 +16,9 @@ pub(super) const FROM: HeaderName = HeaderName::from_static("x-server-from");
 pub(super) const TO: HeaderName = HeaderName::from_static("x-raft-to");
 pub(super) const PEER_URLS: HeaderName = HeaderName::from_static("x-peerurls");
 const CLUSTER_VERSION_MIN: HeaderName = HeaderName::from_static("x-min-cluster-version");
+/// detcd's own: what else than etcd's file its sender takes a store as.
+const SNAPSHOT_FORMAT: HeaderName = HeaderName::from_static("x-detcd-snapshot-format");
+const ROWS: &str = "rows";
 
 /// The oldest version that is talked to.
 const VERSION_MIN: &str = "3.0.0";
@@ -101,6 +105,13 @@ pub(super) fn introduce(request: Builder, member: MemberId, cluster: u64, peer_u
         .header(CLUSTER_VERSION_MIN, HeaderValue::from_static(VERSION_MIN))
         .header(CLUSTER, id_value(cluster))
         .header(PEER_URLS, peer_urls.clone())
+        .header(SNAPSHOT_FORMAT, HeaderValue::from_static(ROWS))
+}
+
+/// What the sender of a request takes a store as.
+pub(super) fn snapshot_format(headers: &HeaderMap) -> Format {
+    let takes_rows = text(headers, &SNAPSHOT_FORMAT).is_some_and(|all| all.split(',').any(|each| each.trim() == ROWS));
+    if takes_rows { Format::Rows } else { Format::Bbolt }
 }
 
 #[cfg(test)]

@@ -39,7 +39,7 @@ use bytes::Bytes;
 use detcd_core::ids::MemberId;
 use detcd_core::raft::Message;
 use detcd_io::clock::Instant;
-use detcd_io::copier::StoreCopy;
+use detcd_io::copier::{Format, StoreCopy};
 use detcd_io::peer::snapshot_receiver::SnapshotReceiverHandle;
 use detcd_io::peer::{Directory, Inbox, Incoming, Peer, PeerStatus, Transport, limits};
 use tokio::sync::{Semaphore, watch};
@@ -177,6 +177,10 @@ impl Transport for Network {
             Some(remote) => remote.send(message),
             None => tracing::debug!(%to, what = %message, "ignored message send request; unknown remote peer target"),
         }
+    }
+
+    fn snapshot_format(&self, of: MemberId) -> Format {
+        self.anybody(of).map_or(Format::Bbolt, |remote| remote.snapshots.format())
     }
 
     fn send_snapshot(&self, to: MemberId, message: Message, copy: StoreCopy) {

@@ -10,7 +10,7 @@ use axum::http::{Request, StatusCode};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use detcd_core::raft::Message;
 use detcd_io::clock::Instant;
-use detcd_io::copier::StoreCopy;
+use detcd_io::copier::{Format, StoreCopy};
 use detcd_io::peer::{Incoming, codec};
 use detcd_io::stats::add;
 use http_body::{Body, Frame};
@@ -21,10 +21,10 @@ use tokio::time::timeout;
 
 use super::client::{Connection, rest, says};
 use super::remote::Remote;
-use super::times;
+use super::{receive, times};
 
-/// Bytes of a snapshot that are read at once.
-const READ_BYTES: usize = 256 << 10;
+/// Bytes of a snapshot that are read at once: a usual chunk and its last row.
+const READ_BYTES: usize = 320 << 10;
 
 /// Posts messages one by one until the member is talked to no more.
 pub(super) async fn work(remote: Arc<Remote>, mut stop: watch::Receiver<bool>) {
@@ -87,9 +87,9 @@ async fn accepted(remote: &Remote, status: StatusCode, text: &[u8]) -> io::Resul
 
 /// Sends a snapshot with its store, and tells the engine how that ended.
 pub(super) async fn send_snapshot(remote: Arc<Remote>, message: Message, copy: StoreCopy) {
-    let (began, size) = (Instant::now(), copy.size_bytes());
+    let began = Instant::now();
     remote.talk.shipped.begin();
-    let sent = match Arc::clone(&remote.snapshot).try_acquire_owned() {
+    let sent = match remote.snapshots.turn.try_acquire() {
         Err(_) => Err(io::Error::new(io::ErrorKind::WouldBlock, "another one is on its way")),
         Ok(_turn) => {
             let mut stop = remote.stopping();
@@ -101,34 +101,35 @@ pub(super) async fn send_snapshot(remote: Arc<Remote>, message: Message, copy: S
         }
     };
     match &sent {
-        Ok(()) => tracing::info!("remote-peer-id" = %remote.id(), what = %message, "sent database snapshot"),
-        Err(error) => {
-            tracing::warn!("remote-peer-id" = %remote.id(), what = %message, %error, "failed to send database snapshot")
+        Ok(bytes) => {
+            tracing::info!("remote-peer-id" = %remote.id(), what = %message, "sent database snapshot");
+            add(&remote.talk.sent_bytes, *bytes);
+            remote.talk.shipped.done.observe(began.elapsed());
         }
-    }
-    if sent.is_ok() {
-        add(&remote.talk.sent_bytes, size);
-        remote.talk.shipped.done.observe(began.elapsed());
-    } else {
-        remote.talk.shipped.fail();
-        remote.report_lost();
+        Err(error) => {
+            tracing::warn!("remote-peer-id" = %remote.id(), what = %message, %error, "failed to send database snapshot");
+            remote.talk.shipped.fail();
+            remote.report_lost();
+        }
     }
     let incoming = Incoming::SnapshotSent { to: remote.id(), is_received: sent.is_ok() };
     // Nobody takes it only if the driver is gone.
     let _ = remote.shared.inbox.deliver(incoming).await;
 }
 
-async fn post_snapshot(remote: &Remote, message: &Message, copy: StoreCopy) -> io::Result<()> {
+/// Answers how many bytes the store had.
+async fn post_snapshot(remote: &Remote, message: &Message, copy: StoreCopy) -> io::Result<u64> {
     let Some(url) = remote.url() else {
         return Err(io::Error::new(io::ErrorKind::AddrNotAvailable, "no URL of it can be used"));
     };
-    tracing::info!("remote-peer-id" = %remote.id(), what = %message, bytes = copy.size_bytes(), "sending database snapshot");
+    let format = copy.format();
+    tracing::info!("remote-peer-id" = %remote.id(), what = %message, bytes = copy.size_bytes(), ?format, "sending database snapshot");
     let (parts, body) = mpsc::channel(1);
     let (said, is_said) = oneshot::channel();
     let feeding = feed(snapshot_head(remote, message), copy, parts, said);
     let posting = async {
         let mut connection = Connection::open(&remote.dialer, &url).await?;
-        let request = remote.shared.introduced(Request::post("/raft/snapshot"));
+        let request = remote.shared.introduced(Request::post(receive::path(format)));
         let request = request.header(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
         let request = request.body(Store(body).boxed_unsync()).map_err(io::Error::other)?;
         // While it is sent, the socket's own patience is what ends it.
@@ -141,10 +142,14 @@ async fn post_snapshot(remote: &Remote, message: &Message, copy: StoreCopy) -> i
             },
         };
         let status = reply.status();
+        if status == StatusCode::NOT_FOUND {
+            // It is an etcd by now.
+            remote.snapshots.set_format(Format::Bbolt);
+        }
         accepted(remote, status, &rest(reply).await.unwrap_or_default()).await
     };
-    let (posted, ()) = tokio::join!(posting, feeding);
-    posted.inspect_err(|_| remote.was_not_at(&url))
+    let (posted, bytes) = tokio::join!(posting, feeding);
+    posted.map(|()| bytes).inspect_err(|_| remote.was_not_at(&url))
 }
 
 /// Longer than any store takes.
@@ -165,24 +170,20 @@ fn snapshot_head(remote: &Remote, message: &Message) -> Bytes {
 /// A part of a request's body, or why there is no more.
 type Part = Result<Bytes, io::Error>;
 
-/// Reads the store, no further ahead than the connection takes it. Says when the last byte was taken.
-async fn feed(head: Bytes, copy: StoreCopy, parts: mpsc::Sender<Part>, said: oneshot::Sender<()>) {
-    if parts.send(Ok(head)).await.is_err() {
-        return;
-    }
-    let mut offset = 0;
-    while offset < copy.size_bytes() {
-        let read = copy.read(offset, READ_BYTES).await.map_err(io::Error::other);
-        let read =
-            read.and_then(|bytes| if bytes.is_empty() { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(bytes) });
-        offset += read.as_ref().map_or(0, |bytes| bytes.len() as u64);
-        let is_end = read.is_err();
-        if parts.send(read).await.is_err() || is_end {
-            return;
+/// Reads the store, no further ahead than the connection takes it. Says when the last byte was taken, and answers how many there were.
+async fn feed(head: Bytes, copy: StoreCopy, parts: mpsc::Sender<Part>, said: oneshot::Sender<()>) -> u64 {
+    let (mut next, mut offset) = (Ok(head), 0);
+    while !next.as_ref().is_ok_and(Bytes::is_empty) {
+        let has_failed = next.is_err();
+        if parts.send(next).await.is_err() || has_failed {
+            return offset;
         }
+        next = copy.read(offset, READ_BYTES).await.map_err(io::Error::other);
+        offset += next.as_ref().map_or(0, |bytes| bytes.len() as u64);
     }
     // Whoever waits for it may be gone.
     let _ = said.send(());
+    offset
 }
 
 /// A body that ends well only if all of the store was read.

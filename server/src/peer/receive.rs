@@ -1,4 +1,4 @@
-//! A snapshot that another member sends: the message first ([`detcd_io::peer::snapshot_head`]), then its store to the end of the body, straight to the disk.
+//! A snapshot that another member sends: the message first ([`detcd_io::peer::snapshot_head`]), then its store to the end of the body, straight to the disk: into a file, or, if it comes as rows, into a new store.
 
 use std::io;
 use std::sync::Arc;
@@ -7,19 +7,22 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{Method, Request, Response, StatusCode};
 use bytes::Bytes;
+use detcd_core::ids::MemberId;
+use detcd_core::raft::Message;
 use detcd_io::clock::Instant;
+use detcd_io::copier::Format;
 use detcd_io::peer::snapshot_head::{Head, SnapshotHead, SnapshotRejection, accept};
 use detcd_io::peer::snapshot_receiver::{self, ReceiveError};
-use detcd_io::peer::{self, SnapshotRefused};
+use detcd_io::peer::{self, SentStore, SnapshotRefused};
 use detcd_io::stats::add;
 use detcd_proto::raftpb;
 use http_body_util::BodyExt as _;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::counters::{PeerCounters, PeerTraffic};
 use super::routes::{cut, empty, refuse_method};
-use super::{Network, times};
+use super::{Network, Shared, times};
 use crate::http::text;
 
 /// Why there is no snapshot, as its sender is told.
@@ -64,7 +67,15 @@ impl Refused {
     }
 }
 
-pub(super) async fn snapshot(State(network): State<Network>, request: Request<Body>) -> Response<Body> {
+/// Where a store is posted. Rows have a path of their own, so that etcd never takes them for its file.
+pub(super) const fn path(format: Format) -> &'static str {
+    match format {
+        Format::Bbolt => "/raft/snapshot",
+        Format::Rows => "/raft/snapshot-rows",
+    }
+}
+
+pub(super) async fn snapshot(State(network): State<Network>, request: Request<Body>, format: Format) -> Response<Body> {
     if let Some(refused) = refuse_method(request.method(), &Method::POST) {
         return refused;
     }
@@ -73,33 +84,63 @@ pub(super) async fn snapshot(State(network): State<Network>, request: Request<Bo
         return network.signed(refused);
     }
     network.meet_sender(&head.headers);
-    let response = match receive(&network, Reader { body }).await {
+    let response = match receive(&network, Reader { body }, format).await {
         Ok(()) => empty(StatusCode::NO_CONTENT),
         Err(refused) => refused.response(),
     };
     network.signed(response)
 }
 
-async fn receive(network: &Network, mut reader: Reader) -> Result<(), Refused> {
+async fn receive(network: &Network, mut reader: Reader, format: Format) -> Result<(), Refused> {
     let (wire, first) = reader.head().await?;
     let SnapshotHead { from, message, snapshot } = accept(&network.shared.directory, wire)?;
-    let talk = network.talk(from);
-    let Some(file) = network.shared.receiver_handle.begin(snapshot.mark.index) else {
-        talk.received.begin();
-        talk.received.fail();
-        return Err(Refused::Busy);
-    };
+    let (talk, Shared { receiver_handle, counts, .. }) = (network.talk(from), &*network.shared);
     let arriving = Arriving::begin(Arc::clone(&talk));
-    tracing::info!(%from, what = %message, "receiving database snapshot");
-    let (path, _turn) = save(file, (first, reader), (&talk, &network.shared.counts)).await?;
-    tracing::info!(%from, what = %message, path = %path.display(), "received and saved database snapshot");
-    let (answer, answered) = oneshot::channel();
-    let incoming = peer::Incoming::Snapshot { from, message, path, answer };
-    let stopping = || Refused::Member(SnapshotRefused::Stopping);
-    network.shared.inbox.deliver(incoming).await.map_err(|_| stopping())?;
-    answered.await.map_err(|_| stopping())?.map_err(Refused::Member)?;
+    let tell_begun = || tracing::info!(%from, what = %message, ?format, "receiving database snapshot");
+    match format {
+        Format::Bbolt => {
+            let file = receiver_handle.begin(snapshot.mark.index).ok_or(Refused::Busy)?;
+            tell_begun();
+            let (path, _turn) = save(file, (first, reader), (&talk, counts)).await?;
+            tracing::info!(%from, what = %message, path = %path.display(), "received and saved database snapshot");
+            hand_over(network, from, message, SentStore::File(path)).await?;
+        }
+        Format::Rows => {
+            let (parts, store, _turn) = receiver_handle.begin_rows().ok_or(Refused::Busy)?;
+            tell_begun();
+            let handing = hand_over(network, from, message.clone(), store);
+            let (handed, ()) = tokio::join!(handing, pass_on(parts, (first, reader), &talk));
+            handed?;
+            counts.stored.observe(arriving.began.elapsed());
+            tracing::info!(%from, what = %message, "received and saved database snapshot");
+        }
+    }
     arriving.done();
     Ok(())
+}
+
+/// Gives a store to the member, and waits until that has taken it over.
+async fn hand_over(network: &Network, from: MemberId, message: Message, store: SentStore) -> Result<(), Refused> {
+    let (answer, answered) = oneshot::channel();
+    let incoming = peer::Incoming::Snapshot { from, message, store, answer };
+    let stopping = || Refused::Member(SnapshotRefused::Stopping);
+    network.shared.inbox.deliver(incoming).await.map_err(|_| stopping())?;
+    answered.await.map_err(|_| stopping())?.map_err(Refused::Member)
+}
+
+/// Passes rows on as long as they are wanted. Who takes them sees whether they are whole.
+async fn pass_on(parts: mpsc::Sender<Bytes>, (mut part, mut reader): (Bytes, Reader), talk: &PeerTraffic) {
+    loop {
+        add(&talk.received_bytes, part.len() as u64);
+        if parts.send(part).await.is_err() {
+            return;
+        }
+        part = match reader.more().await {
+            Ok(Some(next)) => next,
+            Ok(None) => return,
+            Err(error) => return tracing::warn!(%error, "lost the connection of a database snapshot"),
+        };
+    }
 }
 
 /// A store on its way; given up, or dropped by a connection that ends, it is lost.

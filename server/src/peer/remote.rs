@@ -8,6 +8,7 @@ use detcd_core::ids::MemberId;
 use detcd_core::raft::Message;
 use detcd_io::boot::url::Url;
 use detcd_io::clock::Instant;
+use detcd_io::copier::Format;
 use detcd_io::peer::Incoming;
 use detcd_io::peer::limits;
 use detcd_io::peer::outbox::Outbox;
@@ -31,14 +32,31 @@ pub(super) struct Remote {
     appends: StreamWriter,
     messages: StreamWriter,
     pub(super) posts: Outbox,
-    /// Held while a snapshot is sent.
-    pub(super) snapshot: Arc<Semaphore>,
+    pub(super) snapshots: Snapshots,
     /// Something did not reach the member, and the engine does not know yet.
     has_lost: Notify,
     heard: Mutex<InboundStreams>,
     /// What is counted.
     pub(super) talk: Arc<PeerTraffic>,
     stop: watch::Sender<bool>,
+}
+
+/// How a member is sent stores.
+#[derive(Debug)]
+pub(super) struct Snapshots {
+    /// Held while one is sent.
+    pub(super) turn: Semaphore,
+    format: Mutex<Format>,
+}
+
+impl Snapshots {
+    pub(super) fn format(&self) -> Format {
+        *self.format.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn set_format(&self, format: Format) {
+        *self.format.lock().unwrap_or_else(PoisonError::into_inner) = format;
+    }
 }
 
 /// Where a member is tried, in turn.
@@ -80,7 +98,7 @@ impl Remote {
             appends: StreamWriter::new(Kind::Appends),
             messages: StreamWriter::new(Kind::Messages),
             posts: Outbox::new(limits::PIPELINE_MESSAGES_MAX, limits::STREAM_BYTES_MAX),
-            snapshot: Arc::new(Semaphore::new(1)),
+            snapshots: Snapshots { turn: Semaphore::new(1), format: Mutex::new(Format::Bbolt) },
             has_lost: Notify::new(),
             heard: Mutex::default(),
             talk: if is_stranger { Arc::default() } else { shared.counts.of(id) },

@@ -13,6 +13,7 @@ use axum::routing::any;
 use bytes::{Bytes, BytesMut};
 use detcd_core::ids::MemberId;
 use detcd_core::raft::Message;
+use detcd_io::copier::Format;
 use detcd_io::peer::codec::{self, Envelope, Received};
 use detcd_io::peer::stream::Kind;
 use detcd_io::peer::{Incoming, PeerStatus, limits};
@@ -24,7 +25,7 @@ use http_body_util::BodyExt as _;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
-use super::receive::snapshot;
+use super::receive::{self, snapshot};
 use super::{Network, headers, times};
 use crate::http::text;
 
@@ -32,7 +33,8 @@ use crate::http::text;
 pub(crate) fn router(network: Network) -> Router {
     Router::new()
         .route("/raft", any(post))
-        .route("/raft/snapshot", any(snapshot))
+        .route(receive::path(Format::Bbolt), any(|network, request| snapshot(network, request, Format::Bbolt)))
+        .route(receive::path(Format::Rows), any(|network, request| snapshot(network, request, Format::Rows)))
         .route("/raft/probing", any(probing))
         .route("/raft/stream", any(redirected))
         .route("/raft/stream/", any(stream))
@@ -91,11 +93,14 @@ impl Network {
         })
     }
 
-    /// Remembers who posts something and may want an answer.
+    /// Remembers who posts something and may want an answer, and what it takes a store as.
     pub(super) fn meet_sender(&self, headers: &HeaderMap) {
         let id = headers::text(headers, &headers::FROM).and_then(headers::parse_id);
         if let (Some(id), Some(urls)) = (id, headers::text(headers, &headers::PEER_URLS)) {
             self.meet(id, urls);
+        }
+        if let Some(remote) = id.and_then(|id| self.peer(id)) {
+            remote.snapshots.set_format(headers::snapshot_format(headers));
         }
     }
 
@@ -143,6 +148,7 @@ fn opened(network: &Network, path: &str, headers: &HeaderMap) -> Response<Body> 
     if headers::text(headers, &headers::TO) != Some(&format!("{:x}", network.shared.directory.member().0)) {
         return text(StatusCode::PRECONDITION_FAILED, "to field mismatch\n".to_owned());
     }
+    remote.snapshots.set_format(headers::snapshot_format(headers));
     Response::new(Body::new(remote.speak(kind)))
 }
 

@@ -1,19 +1,15 @@
 //! Members over real sockets: they hear each other on both streams, find each other again, answer strangers, send stores, and lose nothing to those who wish them ill.
 
-use std::path::Path;
+mod stores;
+
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, BytesMut};
 use detcd_core::ids::{Index, Term};
 use detcd_core::raft::{Configuration, Entry, EntryKind, LogPosition, Snapshot};
-use detcd_io::copier::copier;
-use detcd_io::disk::{MemoryDisk, RealDisk};
+use detcd_io::disk::RealDisk;
 use detcd_io::peer::snapshot_receiver::receiver;
-use detcd_io::peer::{InboxReceiver, SnapshotRefused, codec, inbox};
-use detcd_io::store::backend::{Backend as _, RawRow};
-use detcd_io::store::buckets::Bucket;
-use detcd_io::store::memory::MemoryBackend;
-use detcd_io::store::online_copy::Chunk;
+use detcd_io::peer::{InboxReceiver, SentStore, SnapshotRefused, codec, inbox};
 use prost::Message as _;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -305,53 +301,6 @@ fn snapshot(index: u64) -> Message {
     }
 }
 
-async fn copy(megabytes: u8) -> StoreCopy {
-    let store = MemoryBackend::default();
-    let rows: Vec<RawRow> = (0..megabytes)
-        .map(|at| RawRow { bucket: Bucket::Key, key: vec![at; 17].into(), value: Some(vec![at; 1 << 20].into()) })
-        .collect();
-    store.load(&rows).await.unwrap();
-    let disk = MemoryDisk::new();
-    detcd_io::disk::Disk::create_dir_all(&disk, Path::new("snap")).await.unwrap();
-    let (copier, copies) = copier(store, disk, Path::new("snap"), Chunk::USUAL, Arc::default());
-    tokio::spawn(copier.run());
-    copies.make().await.unwrap()
-}
-
-async fn bytes_of(copy: &StoreCopy) -> Vec<u8> {
-    copy.read(0, usize::try_from(copy.size_bytes()).unwrap()).await.unwrap().to_vec()
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_arrives_whole_and_its_sender_is_told_what_became_of_it() {
-    let (mut a, mut b) = (Talker::new(1).await, Talker::new(2).await);
-    a.knows(&[&b]);
-    for verdict in [Ok(()), Err(SnapshotRefused::Refused("no".to_owned()))] {
-        let copy = copy(20).await;
-        let bytes = bytes_of(&copy).await;
-        assert!(20 << 20 < bytes.len());
-        a.network.send_snapshot(b.id, snapshot(9), copy);
-        let Incoming::Snapshot { from, message, path, answer } = b.next().await else { panic!("not a snapshot") };
-        assert_eq!((from, message), (a.id, snapshot(9)));
-        assert_eq!(std::fs::read(&path).unwrap(), bytes);
-        assert_eq!(path.parent(), Some(b.snap.path()));
-        answer.send(verdict.clone()).unwrap();
-        loop {
-            if let Incoming::SnapshotSent { to, is_received } = a.next().await {
-                assert_eq!((to, is_received), (b.id, verdict.is_ok()));
-                break;
-            }
-        }
-    }
-    // To nobody, and to one who is not there.
-    a.network.send_snapshot(MemberId(9), snapshot(9), copy(1).await);
-    loop {
-        if let Incoming::SnapshotSent { to, is_received } = a.next().await {
-            break assert_eq!((to, is_received), (MemberId(9), false));
-        }
-    }
-}
-
 /// What a server answers to raw bytes, to the end of the connection.
 async fn answer_to(talker: &Talker, request: &[u8]) -> String {
     let mut socket = TcpStream::connect(&talker.address).await.unwrap();
@@ -502,7 +451,7 @@ async fn stores_that_are_cut_off_or_not_meant_for_here_leave_nothing() {
         }
         socket = TcpStream::connect(&a.address).await.unwrap();
     };
-    let Incoming::Snapshot { path, answer, .. } = incoming else { panic!("not a snapshot") };
+    let Incoming::Snapshot { store: SentStore::File(path), answer, .. } = incoming else { panic!("not a snapshot") };
     let busy = (503, "another snapshot is being received".to_owned());
     assert_eq!(verdict(&answer_to(&a, &post(&whole)).await), busy);
     assert_eq!(std::fs::read(&path).unwrap(), vec![7; 100_000]);

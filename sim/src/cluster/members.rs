@@ -59,7 +59,7 @@ impl Cluster {
         let founders = options.cluster.members;
         let places = options.cluster.places();
         let ledger = Ledger::new(trace.clone());
-        let net = Net::new(places, options.seed, ledger.clone(), trace.clone());
+        let net = Net::new(&options.cluster, options.seed, ledger.clone(), trace.clone());
         let (leases, gates) = (LeaseRecorder::default(), ReadGates::default());
         let world = |place: usize| {
             let seed = seed_of(options, place);

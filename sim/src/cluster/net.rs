@@ -19,6 +19,7 @@ use detcd_core::raft::Message;
 use detcd_io::boot::identity::founders;
 use detcd_io::boot::options::parse_members;
 use detcd_io::clock::{Alarm, Instant};
+use detcd_io::copier::Format;
 use detcd_io::driver::Peers;
 use detcd_io::entropy::Entropy;
 use detcd_io::peer::codec::{self, Received};
@@ -33,7 +34,7 @@ use tokio::sync::Notify;
 
 use self::wire::Wire;
 use super::node_config::{initial_cluster, peer_url};
-use super::options::NetworkFaults;
+use super::options::{ClusterOptions, NetworkFaults};
 use crate::check::consensus::Ledger;
 use crate::check::{Promise, Violation};
 use crate::leases::now;
@@ -65,6 +66,7 @@ pub struct Net {
 
 struct Inner {
     weather: NetworkFaults,
+    snapshot_format: Option<Format>,
     dice: Entropy,
     sockets: Vec<Socket>,
     cut: BTreeSet<(usize, usize)>,
@@ -163,9 +165,11 @@ fn slot(due: Duration) -> Duration {
 impl Net {
     /// A network of so many places where nobody is yet.
     #[must_use]
-    pub fn new(places: usize, seed: u64, ledger: Ledger, trace: Trace) -> Self {
+    pub fn new(options: &ClusterOptions, seed: u64, ledger: Ledger, trace: Trace) -> Self {
+        let places = options.places();
         let inner = Inner {
             weather: NetworkFaults::FAIR,
+            snapshot_format: options.snapshot_format,
             dice: dice_of(seed, "net"),
             sockets: (0..places).map(|_| Socket::default()).collect(),
             cut: BTreeSet::new(),

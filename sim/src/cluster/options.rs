@@ -1,5 +1,6 @@
 //! What a cluster run is, besides what every run is.
 
+use detcd_io::copier::Format;
 use detcd_io::entropy::Entropy;
 use detcd_io::store::online_copy::Chunk;
 
@@ -42,6 +43,8 @@ pub struct ClusterOptions {
     pub mixed: Option<u64>,
     /// Whether the disk of one follower stays slow when everything else is healed.
     pub has_laggard: bool,
+    /// What members are sent stores as; without one, every other member takes rows.
+    pub snapshot_format: Option<Format>,
 }
 
 /// Clocks of members.
@@ -175,6 +178,7 @@ impl ClusterOptions {
         operations: Operations::NONE,
         mixed: None,
         has_laggard: false,
+        snapshot_format: Some(Format::Rows),
     };
 }
 
@@ -200,6 +204,7 @@ pub(crate) fn widen(options: &mut Options) {
         operations: Operations::NONE,
         mixed: None,
         has_laggard: false,
+        snapshot_format: pick(&mut dice_of(options.seed, "format"), &[Some(Format::Rows), Some(Format::Bbolt), None]),
     };
     options.cluster.storms.swizzles = pick(&mut dice_of(options.seed, "swizzle\0"), &[0, 0, 400]);
     if chance(&mut dice, 400) {

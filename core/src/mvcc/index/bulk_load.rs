@@ -18,6 +18,9 @@ const MAP_TIMES_MAX: usize = 64;
 /// Each step goes through the whole map. So steps grow with it, to this part of it: else a start would grow with the square of the keys.
 const MAP_PARTS: usize = 8;
 
+/// Rows or keys of a turn: a tenth of a millisecond, or a few.
+const TURN_ROWS: usize = 512;
+
 /// A key index in the making.
 #[derive(Debug)]
 pub struct IndexLoader {
@@ -26,6 +29,7 @@ pub struct IndexLoader {
     /// The keys of `rows`, one behind the other.
     keys: Vec<u8>,
     rows_max: usize,
+    between_turns: fn(),
 }
 
 #[derive(Debug)]
@@ -61,7 +65,13 @@ impl IndexLoader {
     #[must_use]
     pub fn in_steps_of(rows_max: usize) -> Self {
         assert!(0 < rows_max && rows_max <= Self::ROWS_MAX, "places are 32 bits");
-        Self { index: KeyIndex::default(), rows: Vec::new(), keys: Vec::new(), rows_max }
+        Self { index: KeyIndex::default(), rows: Vec::new(), keys: Vec::new(), rows_max, between_turns: || () }
+    }
+
+    /// The same, which calls `between_turns` every few hundred rows. What comes out does not depend on it.
+    #[must_use]
+    pub fn in_turns(self, between_turns: fn()) -> Self {
+        Self { between_turns, ..self }
     }
 
     /// Takes the next row of the store, in revision order.
@@ -84,6 +94,9 @@ impl IndexLoader {
         };
         self.keys.extend_from_slice(key);
         self.rows.push(Gathered { change, created, version, start, length });
+        if self.rows.len().is_multiple_of(TURN_ROWS) {
+            (self.between_turns)();
+        }
         Ok(())
     }
 
@@ -97,7 +110,7 @@ impl IndexLoader {
     }
 
     fn work_in(&mut self) -> Result<(), MisplacedRow> {
-        let Self { index, rows, keys, .. } = self;
+        let Self { index, rows, keys, between_turns, .. } = self;
         let order = in_key_order(rows, keys);
         if rows.len() * MAP_TIMES_MAX < index.keys.len() {
             for place in order {
@@ -105,7 +118,7 @@ impl IndexLoader {
                 index.restore(row.change.at(), row.facts(keys)).map_err(|why| row.misplaced(why))?;
             }
         } else {
-            join(index, rows, keys, &order)?;
+            join(index, (rows, keys), &order, *between_turns)?;
         }
         rows.clear();
         keys.clear();
@@ -177,12 +190,22 @@ fn prefix(key: &[u8]) -> u64 {
 }
 
 /// Goes through the map and the rows side by side.
-fn join(index: &mut KeyIndex, rows: &[Gathered], keys: &[u8], order: &[Place]) -> Result<(), MisplacedRow> {
+fn join(
+    index: &mut KeyIndex,
+    (rows, keys): (&[Gathered], &[u8]),
+    order: &[Place],
+    between_turns: fn(),
+) -> Result<(), MisplacedRow> {
     let row = |place: &Place| &rows[place.row as usize];
     let is_same_key = |a: &Place, b: &Place| a.prefix == b.prefix && row(a).key(keys) == row(b).key(keys);
     let live = &mut index.live;
     let items = order.chunk_by(is_same_key).map(|of_key| (row(&of_key[0]).key(keys), of_key));
+    let mut done = 0_usize;
     index.keys.work_in(items, |known, of_key| {
+        done += 1;
+        if done.is_multiple_of(TURN_ROWS) {
+            between_turns();
+        }
         let first = row(&of_key[0]);
         let (mut fresh, later) = match known {
             Some(_) => (None, of_key),

@@ -8,7 +8,7 @@ use detcd_core::ids::{Index, Term};
 use detcd_core::membership::Membership;
 use detcd_core::raft::{Entry, EntryKind, LogPosition};
 
-use super::source::{KEY_BYTES_MAX, Source};
+use super::source::Source;
 use crate::boot::execute::{BootError, Start, check_applied};
 use crate::boot::force_new_cluster;
 use crate::boot::inspect::MemberPaths;
@@ -17,7 +17,7 @@ use crate::boot::refusal::StartRefusal;
 use crate::codec::entry::{Undecodable, decode, decode_conf_change};
 use crate::disk::{Disk, exists};
 use crate::fault::Fault;
-use crate::store::buckets::Bucket;
+use crate::store::buckets::{Bucket, KEY_BYTES_MAX};
 use crate::wal;
 
 /// The database that counts: etcd's own or, if that is behind the log's newest mark, the one that a leader sent for it and that etcd would have put in its place.

@@ -14,7 +14,7 @@ use crate::codec::member;
 use crate::disk::{Access, Disk, File};
 use crate::fault::Fault;
 use crate::store::batch::Applied;
-use crate::store::buckets::{self, Bucket, RevisionKey};
+use crate::store::buckets::{self, Bucket, KEY_BYTES_MAX, RevisionKey};
 use crate::store::crc::Crc32c;
 use crate::store::layout_of;
 
@@ -22,8 +22,6 @@ use crate::store::layout_of;
 const SMALL_ROWS_MAX: usize = 1_000;
 /// Rows of `members_removed`, since etcd never forgets whom it removed.
 const MANY_ROWS_MAX: usize = 100_000;
-/// What our tables take as a key.
-pub(super) const KEY_BYTES_MAX: usize = 511;
 
 /// Rows of a table that is held in memory.
 type Small = BTreeMap<Bytes, Bytes>;

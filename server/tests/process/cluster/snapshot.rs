@@ -99,6 +99,7 @@ impl Served {
         is_over.store(true, Ordering::Relaxed);
         reading.await.unwrap();
         cluster.nodes[away].home.logs("applied snapshot").await;
+        cluster.nodes[away].home.logs(r#""format":"Rows""#).await;
         cluster.nodes[away].kill();
         cluster.nodes[away].start().await;
         assert!(written <= cluster.agree().await);

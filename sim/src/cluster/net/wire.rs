@@ -6,9 +6,9 @@ use bytes::Bytes;
 use detcd_core::ids::MemberId;
 use detcd_core::raft::Message;
 use detcd_io::clock::Instant;
-use detcd_io::copier::StoreCopy;
+use detcd_io::copier::{Format, StoreCopy};
 use detcd_io::peer::codec::{self, Envelope, Received};
-use detcd_io::peer::{Incoming, Peer, Transport};
+use detcd_io::peer::{Incoming, Peer, SentStore, SnapshotRefused, Transport};
 use prost::Message as _;
 use tokio::sync::oneshot;
 
@@ -59,31 +59,48 @@ impl Net {
             (from, to, socket.receiver_handle.clone()?)
         };
         let bytes = Bytes::from(codec::wire(from.id, to.id, message).encode_to_vec());
-        let size = copy.size_bytes();
+        let (size, format) = (copy.size_bytes(), copy.format());
         let spoilt = self.spoil(size);
         let way = (from.place, to.place);
-        self.look().trace.line(|| format!("{way:?}: {message}, {size} bytes, {spoilt:?}"));
-        let Message::Snapshot { snapshot, .. } = message else { return None };
-        let mut file = receiver_handle.begin(snapshot.mark.index)?;
-        let mut sent = 0;
-        let end = if let Some(Spoilt::Short(at)) = spoilt { at } else { size };
-        while sent < end {
-            let room = usize::try_from(end - sent).unwrap_or(usize::MAX).min(PIECE_BYTES);
-            let piece = copy.read(sent, room).await.ok()?;
-            self.cross(from.place, to.place).await?;
-            let piece = if let Some(Spoilt::Hurt(at)) = spoilt { hurt(&piece, sent, at) } else { piece };
-            sent += piece.len() as u64;
-            file.write(piece).await.ok()?;
-        }
-        let (path, _turn) = file.finish().await.ok()?;
+        self.look().trace.line(|| format!("{way:?}: {message}, {size} bytes as {format:?}, {spoilt:?}"));
         let Ok(Received::Message(Envelope { message, .. })) = codec::read(bytes) else { return None };
-        let inbox = self.look().sockets[to.place].inbox.clone()?;
-        let (answer, answered) = oneshot::channel();
-        inbox.deliver(Incoming::Snapshot { from: from.id, message, path, answer }).await.ok()?;
-        let answered = answered.await.ok()?;
+        let Message::Snapshot { snapshot, .. } = &message else { return None };
+        let mut pieces = Pieces { net: self, way, copy, spoilt, sent: 0 };
+        let answered = match format {
+            Format::Bbolt => {
+                let mut file = receiver_handle.begin(snapshot.mark.index)?;
+                while let Some(piece) = pieces.next().await? {
+                    file.write(piece).await.ok()?;
+                }
+                let (path, _turn) = file.finish().await.ok()?;
+                self.hand_over((from.id, to.place), message, SentStore::File(path)).await?
+            }
+            Format::Rows => {
+                let (parts, store, _turn) = receiver_handle.begin_rows()?;
+                let passing = async move {
+                    while let Some(Some(piece)) = pieces.next().await
+                        && parts.send(piece).await.is_ok()
+                    {}
+                };
+                tokio::join!(self.hand_over((from.id, to.place), message, store), passing).0?
+            }
+        };
         self.look().trace.line(|| format!("{way:?}: the snapshot: {answered:?}"));
         self.cross(to.place, from.place).await?;
         answered.ok()
+    }
+
+    /// Gives a store to the member at a place, and answers what that says.
+    async fn hand_over(
+        &self,
+        (from, to): (MemberId, usize),
+        message: Message,
+        store: SentStore,
+    ) -> Option<Result<(), SnapshotRefused>> {
+        let inbox = self.look().sockets[to].inbox.clone()?;
+        let (answer, answered) = oneshot::channel();
+        inbox.deliver(Incoming::Snapshot { from, message, store, answer }).await.ok()?;
+        answered.await.ok()
     }
 
     /// Whether, and how, the next snapshot is spoilt.
@@ -98,6 +115,31 @@ impl Net {
     }
 }
 
+/// A store on its way.
+struct Pieces<'a> {
+    net: &'a Net,
+    way: (usize, usize),
+    copy: StoreCopy,
+    spoilt: Option<Spoilt>,
+    sent: u64,
+}
+
+impl Pieces<'_> {
+    /// The next piece once it has arrived, or none at the end. `None`: the connection is lost.
+    async fn next(&mut self) -> Option<Option<Bytes>> {
+        let end = if let Some(Spoilt::Short(at)) = self.spoilt { at } else { u64::MAX };
+        let room = usize::try_from(end - self.sent).unwrap_or(usize::MAX).min(PIECE_BYTES);
+        let piece = self.copy.read(self.sent, room).await.ok()?;
+        if piece.is_empty() {
+            return Some(None);
+        }
+        self.net.cross(self.way.0, self.way.1).await?;
+        let piece = if let Some(Spoilt::Hurt(at)) = self.spoilt { hurt(&piece, self.sent, at) } else { piece };
+        self.sent += piece.len() as u64;
+        Some(Some(piece))
+    }
+}
+
 /// The piece that begins at `begin`, with other bytes from `at` on.
 fn hurt(piece: &Bytes, begin: u64, at: u64) -> Bytes {
     let is_hurt = |place: u64| at <= place && place < at + WOUND_BYTES;
@@ -108,6 +150,10 @@ fn hurt(piece: &Bytes, begin: u64, at: u64) -> Bytes {
 impl Transport for Wire {
     fn send(&self, to: MemberId, message: Message) {
         self.net.send(self.place, to, &message);
+    }
+
+    fn snapshot_format(&self, of: MemberId) -> Format {
+        self.net.look().snapshot_format.unwrap_or(if of.0.is_multiple_of(2) { Format::Rows } else { Format::Bbolt })
     }
 
     fn send_snapshot(&self, to: MemberId, message: Message, copy: StoreCopy) {

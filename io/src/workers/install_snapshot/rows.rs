@@ -1,0 +1,134 @@
+//! A leader's rows go into an empty store while they arrive.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use detcd_core::raft::snapshot::Snapshot;
+use detcd_core::raft::{Configuration, LogPosition};
+use tokio::sync::mpsc;
+
+use crate::clock::Instant;
+use crate::fault::Fault;
+use crate::snapshots::SnapshotEvent;
+use crate::store::Store;
+use crate::store::backend::{Backend, Committed, RawRow};
+use crate::store::leases::LeaseSettings;
+use crate::store::row_stream::{BadRows, Frame, RowDecoder};
+use crate::turn;
+
+/// A transaction takes the bytes that so fast a disk writes in the time of the fastest one so far. So it is short where syncs are, and others on that disk hardly wait; where syncs are slow, it
+/// is long enough to be worth one.
+const BYTES_PER_SECOND: f64 = 512e6;
+/// The most that it takes, but for its last frame.
+const TRANSACTION_BYTES_MAX: usize = 8 << 20;
+
+/// Fills `store` from `parts`, as long as the `driver` is there. It must then stand where the leader said, with the members it said. Answers it loaded.
+///
+/// # Errors
+/// The rows are cut off, damaged or about something else; or the machine failed.
+pub(super) async fn receive<B: Backend>(
+    (parts, driver): (&mut mpsc::Receiver<Bytes>, &mpsc::Sender<SnapshotEvent>),
+    store: &B,
+    rules: LeaseSettings,
+    snapshot: &Snapshot,
+) -> Result<Store<B>, Fault> {
+    let mut decoder = RowDecoder::default();
+    let (mut waiting, mut bytes, mut fastest) = (Vec::new(), 0, None);
+    loop {
+        match decoder.read().map_err(refused)? {
+            None => tokio::select! {
+                biased;
+                () = driver.closed() => return Err(refused("the member is stopping")),
+                part = parts.recv() => decoder.feed(&part.ok_or(BadRows::CutOff).map_err(refused)?),
+            },
+            Some(Frame::End) => break,
+            Some(Frame::Rows(rows)) => {
+                bytes += rows.iter().map(row_bytes).sum::<usize>();
+                waiting.extend(rows);
+                if fastest.map_or(0, transaction_bytes) <= bytes {
+                    let took = load(store, &waiting).await?;
+                    (bytes, fastest) = (0, Some(fastest.map_or(took, |fastest| took.min(fastest))));
+                    waiting.clear();
+                }
+            }
+        }
+    }
+    load(store, &waiting).await?;
+    let loaded = Store::load_in_turns(store.clone(), rules).await?;
+    let (applied, configuration) = (loaded.applied(), Configuration::of(&loaded.membership()));
+    let mark = LogPosition::new(applied.index, applied.term);
+    if mark != snapshot.mark {
+        return Err(refused(format!("it ends at {mark}, not at {}", snapshot.mark)));
+    }
+    if configuration != snapshot.configuration {
+        return Err(refused(format!("its members are {configuration}, the snapshot's {}", snapshot.configuration)));
+    }
+    Ok(loaded)
+}
+
+/// What a row takes of memory while it waits.
+fn row_bytes(row: &RawRow) -> usize {
+    size_of::<RawRow>() + row.key.len() + row.value.as_ref().map_or(0, Bytes::len)
+}
+
+fn transaction_bytes(fastest: Duration) -> usize {
+    ((fastest.as_secs_f64() * BYTES_PER_SECOND) as usize).min(TRANSACTION_BYTES_MAX)
+}
+
+/// One transaction, and how long it took.
+async fn load<B: Backend>(store: &B, rows: &[RawRow]) -> Result<Duration, Fault> {
+    turn::yield_processor();
+    let began = Instant::now();
+    match store.load(rows).await? {
+        Committed::Done => Ok(began.elapsed()),
+        Committed::NoRoom => Err(refused("no space left on device")),
+    }
+}
+
+fn refused(cause: impl ToString) -> Fault {
+    Fault::Store { action: "receive", cause: cause.to_string() }
+}
+
+#[cfg(test)]
+mod tests {
+    use detcd_core::ids::{Index, MemberId, Term};
+
+    use super::*;
+    use crate::store::memory::MemoryBackend;
+    use crate::store::online_copy::Chunk;
+    use crate::store::row_stream::RowEncoder;
+
+    /// Why an empty store, or with `is_whole` false nothing yet, is not taken for `snapshot`.
+    async fn refusal(snapshot: Snapshot, is_whole: bool) -> Option<String> {
+        let ((sender, mut parts), (driver, is_there)) = (mpsc::channel(1), mpsc::channel(1));
+        let mut encoder = RowEncoder::new(MemoryBackend::default().freeze().unwrap());
+        if is_whole {
+            sender.send(encoder.read(usize::MAX, Chunk::USUAL).unwrap()).await.unwrap();
+        }
+        let _is_there = is_whole.then_some(is_there);
+        let (store, rules) = (MemoryBackend::default(), LeaseSettings::new(Duration::from_millis(100), 10));
+        let received =
+            tokio::time::timeout(Duration::from_secs(20), receive((&mut parts, &driver), &store, rules, &snapshot));
+        received.await.expect("it ends").err().map(|fault| fault.to_string())
+    }
+
+    #[tokio::test]
+    async fn a_store_must_be_what_its_message_says() {
+        assert_eq!(refusal(Snapshot::default(), true).await, None);
+        let later = Snapshot { mark: LogPosition::new(Index(9), Term(1)), ..Snapshot::default() };
+        assert!(refusal(later, true).await.unwrap().contains("not at 9@1"));
+        let of_others = Snapshot { configuration: Configuration::of_voters([MemberId(1)]), ..Snapshot::default() };
+        assert!(refusal(of_others, true).await.unwrap().contains("its members are"));
+    }
+
+    #[tokio::test]
+    async fn a_member_that_ends_does_not_wait_for_the_rest() {
+        assert!(refusal(Snapshot::default(), false).await.unwrap().contains("stopping"));
+    }
+
+    #[test]
+    fn transactions_grow_with_the_time_of_a_sync() {
+        let bytes = [250, 4_000, 1_000_000].map(|micros| transaction_bytes(Duration::from_micros(micros)));
+        assert_eq!(bytes, [128_000, 2_048_000, TRANSACTION_BYTES_MAX]);
+    }
+}
