@@ -3,10 +3,10 @@
 //! Each member hears another on two streams that it opens itself, and posts what has to be said before the other has opened its own. So what a member says leaves through connections that the other
 //! one made, and a member that nobody hears loses nothing but messages.
 //!
-//! Invariants: nobody waits for a slow or dead member but the tasks that are its own; everything that a stranger can send is bounded, in bytes and in time; nothing that arrives is believed before
+//! Invariants: nobody waits for a slow or dead member but the futures that are its own; everything that a stranger can send is bounded, in bytes and in time; nothing that arrives is believed before
 //! the headers were looked at, in etcd's order.
 //!
-//! Reading order: this file, [`remote`] (one other member), [`stream_writer`] (what is said to it), [`stream_reader`] (what it says), [`pipeline`], [`routes`] and [`receive`] (what others ask), [`members_api`] and [`member_client`] (what members want to know of each other),
+//! Reading order: this file, [`remote`] (one other member), [`stream_writer`] (what is said to it), [`stream_reader`] (what it says), [`streams_task`] (where both run), [`pipeline`], [`routes`] and [`receive`] (what others ask), [`members_api`] and [`member_client`] (what members want to know of each other),
 //! [`serve`] (sockets), [`starting`] and [`discovery`] (before a member runs), [`headers`], [`client`], [`times`], [`probe`] and [`counters`] (for those who watch).
 
 mod client;
@@ -24,6 +24,7 @@ pub(crate) mod serve;
 pub(crate) mod starting;
 mod stream_reader;
 mod stream_writer;
+mod streams_task;
 #[cfg(test)]
 mod tests;
 pub(crate) mod times;
@@ -48,6 +49,7 @@ use crate::transport::dialer::Dialer;
 use counters::{PeerCounters, PeerTraffic};
 use remote::Remote;
 pub(crate) use routes::router;
+use streams_task::StreamsTask;
 
 /// The members as etcd's old store would have them, at this moment.
 pub(crate) type Membership = Arc<dyn Fn() -> Bytes + Send + Sync>;
@@ -65,6 +67,7 @@ pub(crate) struct Shared {
     counts: Arc<PeerCounters>,
     dialer: Dialer,
     dialer_for_strangers: Dialer,
+    streams: StreamsTask,
     /// Whether it was said who the others are.
     is_told: watch::Sender<bool>,
 }
@@ -120,6 +123,7 @@ impl Network {
             counts,
             dialer_for_strangers: dialer.for_strangers(),
             dialer,
+            streams: StreamsTask::start(),
             is_told,
         };
         Self { shared: Arc::new(shared), others: Arc::default() }

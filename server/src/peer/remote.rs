@@ -106,7 +106,7 @@ impl Remote {
         });
         if !is_stranger {
             for kind in Kind::ALL {
-                tokio::spawn(stream_reader::hear(Arc::clone(&remote), kind, remote.stop.subscribe()));
+                shared.streams.spawn(stream_reader::hear(Arc::clone(&remote), kind, remote.stop.subscribe()));
             }
             tokio::spawn(probe::probe(Arc::clone(&remote), remote.stop.subscribe()));
         }
@@ -184,7 +184,7 @@ impl Remote {
     pub(super) fn speak(self: &Arc<Self>, kind: Kind) -> StreamBody {
         let (opened, spoken) = self.link(kind).open();
         tracing::info!("remote-peer-id" = %self.id, stream = kind.path(), "established TCP streaming connection with remote peer");
-        tokio::spawn(stream_writer::write(Arc::clone(self), kind, opened, self.stop.subscribe()));
+        self.shared.streams.spawn(stream_writer::write(Arc::clone(self), kind, opened, self.stop.subscribe()));
         spoken
     }
 

@@ -149,7 +149,10 @@ fn opened(network: &Network, path: &str, headers: &HeaderMap) -> Response<Body> 
         return text(StatusCode::PRECONDITION_FAILED, "to field mismatch\n".to_owned());
     }
     remote.snapshots.set_format(headers::snapshot_format(headers));
-    Response::new(Body::new(remote.speak(kind)))
+    let mut response = Response::new(Body::new(remote.speak(kind)));
+    // Its connection moves there.
+    response.extensions_mut().insert(network.shared.streams.clone());
+    response
 }
 
 async fn post(State(network): State<Network>, request: Request<Body>) -> Response<Body> {

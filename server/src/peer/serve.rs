@@ -10,11 +10,13 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tower_service::Service as _;
 
 use super::client::BUFFER_BYTES;
 use super::routes::Cut;
+use super::streams_task::StreamsTask;
 use super::times;
 use super::write_timeout::WriteTimeout;
 use crate::http::paths::{self, Port};
@@ -31,7 +33,22 @@ where
     let _ = timeout(times::LAST_FLUSH, async { while connections.join_next().await.is_some() {} }).await;
 }
 
-async fn one((accepted, _place): (Accepted, Place), router: Router, closed: impl Future<Output = ()>) {
+/// Serves a connection, on this task until it turns out to carry a stream.
+async fn one((accepted, _place): (Accepted, Place), router: Router, closed: impl Future<Output = ()> + Send + 'static) {
+    let (moves, mut moved) = mpsc::channel(1);
+    let mut talking = Box::pin(talk(accepted, (router, moves), closed));
+    tokio::select! {
+        biased;
+        () = &mut talking => {}
+        Some(streams) = moved.recv() => streams.run(talking).await,
+    }
+}
+
+async fn talk(
+    accepted: Accepted,
+    (router, moves): (Router, mpsc::Sender<StreamsTask>),
+    closed: impl Future<Output = ()>,
+) {
     let mut closed = pin!(closed);
     let opened = tokio::select! {
         biased;
@@ -39,7 +56,7 @@ async fn one((accepted, _place): (Accepted, Place), router: Router, closed: impl
         opened = accepted.open() => opened,
     };
     let Some(socket) = opened else { return };
-    let service = service_fn(move |request: Request<Incoming>| answer(router.clone(), request));
+    let service = service_fn(move |request: Request<Incoming>| answer(router.clone(), request, moves.clone()));
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(times::read())
@@ -60,16 +77,24 @@ async fn one((accepted, _place): (Accepted, Place), router: Router, closed: impl
 }
 
 /// The answer to a request, or the end of its connection.
-async fn answer(mut router: Router, request: Request<Incoming>) -> io::Result<Response<Body>> {
+async fn answer(
+    mut router: Router,
+    request: Request<Incoming>,
+    moves: mpsc::Sender<StreamsTask>,
+) -> io::Result<Response<Body>> {
     if let Some(answer) = paths::answer(&request, Port::Peer) {
         return Ok(answer);
     }
-    let response = match router.call(request.map(Body::new)).await {
+    let mut response = match router.call(request.map(Body::new)).await {
         Ok(response) => response,
         Err(never) => match never {},
     };
     if response.extensions().get::<Cut>().is_some() {
         return Err(io::ErrorKind::ConnectionAborted.into());
+    }
+    if let Some(streams) = response.extensions_mut().remove() {
+        // It may have moved for an earlier stream.
+        let _ = moves.try_send(streams);
     }
     Ok(response)
 }
