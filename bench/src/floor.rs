@@ -1,4 +1,4 @@
-//! The floor: the least that a server of durable puts must do.
+//! The floor: a plain server of durable puts, and nothing else.
 //!
 //! The same gRPC stack as detcd, but a put is only written, as the bytes of its request, to a file whose space is
 //! already allocated; one thread gathers what has come meanwhile and makes it durable with one fdatasync. There is no

@@ -21,7 +21,7 @@ use detcd_bench::table::page::{Setting, page};
 use detcd_bench::table::rows::{Row, Size};
 use detcd_bench::table::server::{Kind, version};
 
-/// Compares detcd with etcd and with the least that is possible.
+/// Compares detcd with etcd and with a plain server of durable puts.
 ///
 /// A server without a path is left out.
 #[derive(Debug, Parser)]

@@ -73,8 +73,8 @@ fn introduction(setting: &Setting) -> Vec<String> {
         "# Benchmarks".to_owned(),
         String::new(),
         "detcd, etcd and a *floor* under the same load from the same generator. The floor is the same gRPC stack with \
-         nothing behind it but a group-committed fdatasync into a preallocated file: what no server of durable puts can \
-         do without."
+         nothing behind it but a group-committed fdatasync into a preallocated file: a plain server of durable puts, \
+         and nothing else."
             .to_owned(),
         String::new(),
         format!(

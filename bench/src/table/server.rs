@@ -48,7 +48,7 @@ pub enum Kind {
     Detcd,
     /// The original.
     Etcd,
-    /// The least that is possible.
+    /// A plain server of durable puts.
     Floor,
 }
 
