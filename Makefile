@@ -51,7 +51,7 @@ KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2
 
 .PHONY: build programs run cluster install package install-test deploy-test upgrade-drill alert-test alert-drill check test sim report-check sim-test sim-coverage crash-images mutants model model-larger kills explore fuzz fuzz-coverage corpus conformance same-answers conformance-test clients second-opinion second-opinion-mutants bench bench-smoke start-times fix
 
-# GUIDED=1, also for the verbs that build first, makes a detcd that takes less CPU, for twice the time of building (bench/guided.sh; needs llvm-tools).
+# GUIDED=1, also for the verbs that build first, makes a detcd that takes less CPU, for two more builds of it (bench/guided.sh; needs llvm-tools).
 build:
 	$(if $(PREBUILT),@true,cargo build --release $(addprefix -p ,$(sort $(PROGRAMS) $(if $(IS_GUIDED),detcd-bench))))
 	$(if $(IS_GUIDED),./bench/guided.sh $(RELEASE))
@@ -205,7 +205,7 @@ corpus:
 bench: build
 	mkdir -p $(dir $(BENCH_REPORT))
 	$(RELEASE)/detcd-bench --detcd $(RELEASE)/detcd --floor $(RELEASE)/detcd-floor $(if $(ETCD),--etcd $(ETCD)) --rounds $(ROUNDS) $(if $(ROWS),--rows '$(ROWS)') $(if $(DATASET),--dataset $(DATASET)) --out $(BENCH_REPORT)
-	$(if $(OUT),,./bench/figures.sh $(BENCH_REPORT) docs/performance.md "$(COMMIT)")
+	$(if $(OUT),,./bench/figures.sh $(BENCH_REPORT) docs/performance.md "$(COMMIT)$(if $(IS_GUIDED), guided)")
 
 # How long N starts of three members take until all serve, for detcd and for etcd (ETCD is its path) by turns; BUSY threads keep the machine busy meanwhile.
 start-times: build
