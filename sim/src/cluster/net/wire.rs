@@ -153,7 +153,8 @@ impl Transport for Wire {
     }
 
     fn snapshot_format(&self, of: MemberId) -> Format {
-        self.net.look().snapshot_format.unwrap_or(if of.0.is_multiple_of(2) { Format::Rows } else { Format::Bbolt })
+        let its_own = if of.0.is_multiple_of(2) { Format::Rows } else { Format::Bbolt };
+        self.net.look().snapshot_format.unwrap_or(its_own)
     }
 
     fn send_snapshot(&self, to: MemberId, message: Message, copy: StoreCopy) {
