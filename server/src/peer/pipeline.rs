@@ -179,6 +179,10 @@ async fn feed(head: Bytes, copy: StoreCopy, parts: mpsc::Sender<Part>, said: one
             return offset;
         }
         next = copy.read(offset, READ_BYTES).await.map_err(io::Error::other);
+        let is_short = copy.format() == Format::Bbolt && offset < copy.size_bytes();
+        if is_short && next.as_ref().is_ok_and(Bytes::is_empty) {
+            next = Err(io::ErrorKind::UnexpectedEof.into());
+        }
         offset += next.as_ref().map_or(0, |bytes| bytes.len() as u64);
     }
     // Whoever waits for it may be gone.
