@@ -16,6 +16,8 @@ use crate::mutants::mutated;
 const NUMBER_BYTES: usize = 4;
 /// Of a frame: as much as a page of etcd's file may have here.
 const FRAME_BYTES_MAX: usize = 1 << 30;
+/// Rows of a frame, far more than a chunk has. Decoded, a small row takes many times its bytes.
+const FRAME_ROWS_MAX: usize = 1 << 16;
 
 /// Makes the stream of a frozen store.
 #[derive(Debug)]
@@ -169,6 +171,9 @@ impl RowDecoder {
         let bucket = bucket.ok_or(BadRows::UnknownTable)?;
         let mut rows: Vec<RawRow> = Vec::new();
         while !fields.is_empty() {
+            if rows.len() == FRAME_ROWS_MAX {
+                return Err(BadRows::Damaged);
+            }
             let (key, value) = (take_field(&mut fields)?, take_field(&mut fields)?);
             let rises = match rows.last() {
                 Some(before) => before.key < key,
@@ -253,6 +258,19 @@ mod tests {
             stream[at] ^= bits;
             prop_assert!(decode(&stream, 64).is_err());
         }
+    }
+
+    #[test]
+    fn a_frame_is_bounded_in_bytes_and_in_rows() {
+        let announced = |length: usize| decode(&u32::try_from(length).unwrap().to_be_bytes(), 4);
+        assert_eq!(announced(FRAME_BYTES_MAX), Err(BadRows::CutOff));
+        assert_eq!(announced(FRAME_BYTES_MAX + 1), Err(BadRows::Damaged));
+        let keys: Vec<_> = (0..=FRAME_ROWS_MAX).map(usize::to_be_bytes).collect();
+        let rows = keys.iter().flat_map(|key| [&key[..], &[]]);
+        let fields: Vec<&[u8]> = [&b"key"[..]].into_iter().chain(rows).collect();
+        let taken = |fields: &[&[u8]]| decode(&stream(&[fields]), 1 << 20).map(|rows| rows.len());
+        assert_eq!(taken(&fields[..fields.len() - 2]), Ok(FRAME_ROWS_MAX));
+        assert_eq!(taken(&fields), Err(BadRows::Damaged));
     }
 
     /// Members of different releases read each other's.
