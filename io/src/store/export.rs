@@ -2,24 +2,17 @@
 //!
 //! Rows come from one frozen state, a bounded chunk at a time, and leave as pages. A store whose rows are out of order is damaged, and told so.
 
-use std::ops::Bound;
-
-use bytes::Bytes;
-
-use super::backend::{Frozen, Slice, Visit};
-use super::buckets::Bucket;
+use super::backend::{Frozen, Visit};
+use super::cursor::Cursor;
 use super::online_copy::Chunk;
 use crate::bbolt::write::{Finished, Writer};
 use crate::fault::Fault;
-use crate::mutants::mutated;
 
 /// A file on its way.
 #[derive(Debug, Default)]
 pub struct Export {
     writer: Writer,
-    /// The table under way, and the last key that was written of it, if some were.
-    table: usize,
-    last: Option<Bytes>,
+    cursor: Cursor,
 }
 
 impl Export {
@@ -29,40 +22,28 @@ impl Export {
     /// The store cannot be read, or is damaged.
     pub fn advance(&mut self, store: &impl Frozen, chunk: Chunk) -> Result<Option<Finished>, Fault> {
         let (mut rows, mut bytes) = (0, 0);
-        while let Some(bucket) = Bucket::ALL.get(self.table).copied() {
-            let place = self.last.take();
-            if place.is_none() {
+        while let Some(bucket) = self.cursor.table() {
+            if !self.cursor.is_within_table() {
                 self.writer.bucket(bucket.name().as_bytes());
             }
-            if bucket == Bucket::Lease && mutated!(LeasesNotExported) {
-                self.table += 1;
-                continue;
-            }
-            let start = place.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-            let (writer, last, mut is_broken) = (&mut self.writer, &mut self.last, false);
-            let mut visit = |key: &[u8], value: &[u8]| {
-                is_broken = !writer.takes(key);
+            let mut is_broken = false;
+            self.cursor.advance_in(store, |key, value| {
+                is_broken = !self.writer.takes(key);
                 if is_broken {
                     return Visit::Enough;
                 }
-                writer.row(key, value);
+                self.writer.row(key, value);
                 rows += 1;
                 bytes += key.len() + value.len();
-                if rows < chunk.rows && bytes < chunk.bytes {
-                    return Visit::More;
-                }
-                *last = Some(Bytes::copy_from_slice(key));
-                Visit::Enough
-            };
-            store.scan(Slice { bucket, start, end: Bound::Unbounded }, &mut visit)?;
+                chunk.has_room(rows, bytes)
+            })?;
             if is_broken {
                 let cause = format!("the rows of table {} are out of order", bucket.name());
                 return Err(Fault::Store { action: "read", cause });
             }
-            if self.last.is_some() {
+            if self.cursor.is_within_table() {
                 return Ok(None);
             }
-            self.table += 1;
         }
         Ok(Some(self.writer.finish()))
     }
@@ -76,6 +57,8 @@ impl Export {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::store::backend::Slice;
+    use crate::store::buckets::Bucket;
 
     /// Shows these rows of table `key`, whatever is asked for.
     struct Rows(Vec<&'static [u8]>);

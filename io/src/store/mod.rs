@@ -4,7 +4,7 @@
 //! lock that is held for one command or one bounded chunk, never across an await and never while the backend is read.
 //!
 //! Reading order: [`buckets`] (etcd's tables), [`batch`], [`overlay`], [`backend`] (the trait), [`lmdb`], [`memory`], [`leases`],
-//! [`auth`], [`tokens`], [`tenants`], [`load`] and [`index_file`] (start-up), [`hash`], [`compaction`], [`online_copy`] (defragmentation), [`export`] and [`export_stream`] (as etcd's file), `install` (a leader's store), [`recent_revisions`] and [`history`] (what watchers read).
+//! [`auth`], [`tokens`], [`tenants`], [`load`] and [`index_file`] (start-up), [`hash`], [`compaction`], [`online_copy`] (defragmentation), [`export`] and [`export_stream`] (as etcd's file), [`row_stream`] (as rows), `install` (a leader's store), [`recent_revisions`] and [`history`] (what watchers read).
 
 pub mod auth;
 pub mod backend;
@@ -12,6 +12,7 @@ pub mod batch;
 pub mod buckets;
 pub mod compaction;
 pub(crate) mod crc;
+mod cursor;
 pub mod export;
 pub mod export_stream;
 pub mod hash;

@@ -3,14 +3,14 @@
 //! The copy goes through the tables in order, a bounded chunk at a time, each chunk one durable transaction. Everything up to the place reached is equal in both stores, so a batch
 //! is carried over as far as it lies before the place, and what lies behind is met on the way. Nothing is held open between two chunks, and nothing gathers in memory.
 
-use std::ops::Bound;
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::backend::{Backend, Committed, RawRow, Slice, Visit};
+use super::backend::{Backend, Committed, RawRow, Visit};
 use super::batch::Batch;
 use super::buckets::Bucket;
+use super::cursor::Cursor;
 use crate::fault::Fault;
 
 /// How long after a write its clients count as being at work.
@@ -30,6 +30,11 @@ pub struct Chunk {
 impl Chunk {
     /// Done in about a millisecond, its sync included: so long may a sync of the log have to wait for it.
     pub const USUAL: Self = Self { rows: 1_024, bytes: 256 << 10 };
+
+    /// Whether it takes more than so many rows and bytes.
+    pub(super) const fn has_room(self, rows: usize, bytes: usize) -> Visit {
+        if rows < self.rows && bytes < self.bytes { Visit::More } else { Visit::Enough }
+    }
 }
 
 /// How long the disk and the processor rest between two chunks.
@@ -80,24 +85,8 @@ pub enum Failed {
 /// A copy under way.
 pub struct OnlineCopy<B> {
     copy: B,
-    place: Place,
-}
-
-/// Everything before it was copied.
-#[derive(Clone, Debug, Eq, PartialEq)]
-struct Place {
-    /// How many tables are done.
-    tables: usize,
-    /// The last key that was copied of the next one.
-    key: Option<Bytes>,
-}
-
-impl Place {
-    /// Whether a row lies where both stores are equal already.
-    fn is_behind(&self, bucket: Bucket, key: &[u8]) -> bool {
-        let table = Bucket::ALL.iter().position(|each| *each == bucket).expect("every bucket is listed");
-        table < self.tables || table == self.tables && self.key.as_deref().is_some_and(|last| key <= last)
-    }
+    /// Before it, both stores are equal.
+    cursor: Cursor,
 }
 
 impl<B: Backend> OnlineCopy<B> {
@@ -107,7 +96,7 @@ impl<B: Backend> OnlineCopy<B> {
     /// There is no place for it.
     pub async fn begin(store: &B) -> Result<Self, Failed> {
         let copy = store.beside().await.map_err(|fault| Failed::Copy(fault.to_string()))?;
-        Ok(Self { copy, place: Place { tables: 0, key: None } })
+        Ok(Self { copy, cursor: Cursor::default() })
     }
 
     /// Copies a chunk.
@@ -116,28 +105,22 @@ impl<B: Backend> OnlineCopy<B> {
     /// The copy cannot be written, or the store not be read.
     pub async fn advance(&mut self, store: &B, chunk: Chunk) -> Result<CopyProgress, Failed> {
         let (mut rows, mut bytes) = (Vec::new(), 0);
-        while let Some(bucket) = Bucket::ALL.get(self.place.tables).copied() {
-            let place = self.place.key.clone();
-            let start = place.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-            let mut is_full = false;
-            let mut visit = |key: &[u8], value: &[u8]| {
+        while let Some(bucket) = self.cursor.table() {
+            let visit = |key: &[u8], value: &[u8]| {
                 bytes += key.len() + value.len();
                 let (key, value) = (Bytes::copy_from_slice(key), Some(Bytes::copy_from_slice(value)));
-                self.place.key = Some(key.clone());
                 rows.push(RawRow { bucket, key, value });
-                is_full = chunk.rows <= rows.len() || chunk.bytes <= bytes;
-                if is_full { Visit::Enough } else { Visit::More }
+                chunk.has_room(rows.len(), bytes)
             };
-            store.scan(Slice { bucket, start, end: Bound::Unbounded }, &mut visit).map_err(Failed::Store)?;
-            if is_full {
+            self.cursor.advance(|slice, visit| store.scan(slice, visit), visit).map_err(Failed::Store)?;
+            if self.cursor.is_within_table() {
                 break;
             }
-            self.place = Place { tables: self.place.tables + 1, key: None };
         }
         if !rows.is_empty() {
             self.load(&rows).await?;
         }
-        Ok(if self.place.tables == Bucket::ALL.len() { CopyProgress::Equal } else { CopyProgress::More })
+        Ok(if self.cursor.table().is_none() { CopyProgress::Equal } else { CopyProgress::More })
     }
 
     /// Carries over what the store has just committed.
@@ -148,7 +131,7 @@ impl<B: Backend> OnlineCopy<B> {
         let mut rows = Vec::new();
         for row in &batch.rows {
             let key = row.key();
-            if self.place.is_behind(Bucket::Key, key.as_slice()) {
+            if self.cursor.has_passed(Bucket::Key, key.as_slice()) {
                 let mut value = Vec::new();
                 row.encode_value(&mut value);
                 let key = Bytes::copy_from_slice(key.as_slice());
@@ -157,7 +140,7 @@ impl<B: Backend> OnlineCopy<B> {
         }
         let dead = batch.dead.iter().map(|key| (Bucket::Key, key.as_slice(), None));
         for (bucket, key, value) in dead.chain(batch.table_changes()) {
-            if self.place.is_behind(bucket, key) {
+            if self.cursor.has_passed(bucket, key) {
                 rows.push(RawRow { bucket, key: Bytes::copy_from_slice(key), value });
             }
         }

@@ -2,15 +2,13 @@
 //!
 //! Nothing is believed: each frame has the checksum of all bytes so far, tables and keys must rise, and the end is said. Invariant: no input makes the decoder panic, or hold more than one frame.
 
-use std::ops::Bound;
-
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
-use super::backend::{Frozen, RawRow, Slice, Visit};
+use super::backend::{Frozen, RawRow};
 use super::buckets::{Bucket, KEY_BYTES_MAX};
+use super::cursor::Cursor;
 use super::online_copy::Chunk;
 use crate::fault::Fault;
-use crate::mutants::mutated;
 
 /// Of a length, and of a checksum.
 const NUMBER_BYTES: usize = 4;
@@ -24,9 +22,7 @@ const FRAME_ROWS_MAX: usize = 1 << 16;
 pub struct RowEncoder<R> {
     /// Until its last row is read.
     frozen: Option<R>,
-    /// The table under way, and the last key that was read of it, if some were.
-    table: usize,
-    last: Option<Vec<u8>>,
+    cursor: Cursor,
     crc: u32,
     /// What is made and not read yet.
     ready: Bytes,
@@ -35,8 +31,8 @@ pub struct RowEncoder<R> {
 impl<R: Frozen> RowEncoder<R> {
     /// The stream of `frozen`.
     #[must_use]
-    pub const fn new(frozen: R) -> Self {
-        Self { frozen: Some(frozen), table: 0, last: None, crc: 0, ready: Bytes::new() }
+    pub fn new(frozen: R) -> Self {
+        Self { frozen: Some(frozen), cursor: Cursor::default(), crc: 0, ready: Bytes::new() }
     }
 
     /// Whether it still holds the store.
@@ -71,31 +67,20 @@ impl<R: Frozen> RowEncoder<R> {
 
     /// Adds the next rows of the table under way, if it has any.
     fn add_rows(&mut self, frame: &mut Vec<u8>, chunk: Chunk) -> Result<(), Fault> {
-        let (Some(frozen), Some(bucket)) = (&self.frozen, Bucket::ALL.get(self.table).copied()) else {
+        let (Some(frozen), Some(bucket)) = (&self.frozen, self.cursor.table()) else {
             self.frozen = None;
             return Ok(());
         };
-        let place = self.last.take();
-        let (mut rows, last) = (0, &mut self.last);
-        let mut visit = |key: &[u8], value: &[u8]| {
+        let mut rows = 0;
+        self.cursor.advance_in(frozen, |key, value| {
             if rows == 0 {
                 put_field(frame, bucket.name().as_bytes());
             }
             put_field(frame, key);
             put_field(frame, value);
             rows += 1;
-            if rows < chunk.rows && frame.len() < chunk.bytes {
-                return Visit::More;
-            }
-            *last = Some(key.to_vec());
-            Visit::Enough
-        };
-        if bucket != Bucket::Lease || !mutated!(LeasesNotExported) {
-            let start = place.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-            frozen.scan(Slice { bucket, start, end: Bound::Unbounded }, &mut visit)?;
-        }
-        self.table += usize::from(self.last.is_none());
-        Ok(())
+            chunk.has_room(rows, frame.len())
+        })
     }
 }
 
