@@ -14,7 +14,6 @@ use std::path::{Path, PathBuf};
 
 use detcd_core::ids::Index;
 use detcd_core::raft::snapshot::Snapshot;
-use detcd_core::raft::{Configuration, LogPosition};
 
 use self::source::{Digest, Digesting, Source};
 use super::execute::{BootError, Start};
@@ -175,22 +174,12 @@ pub(crate) async fn receive<D: Disk, B: Backend>(
     snapshot: &Snapshot,
 ) -> Result<Store<B>, Fault> {
     let source = Source::open(disk, path.to_owned()).await?;
-    let Snapshot { mark, configuration } = snapshot;
-    let applied = source.applied();
-    if LogPosition::new(applied.index, applied.term) != *mark {
-        let cause = format!("the store ends at index {} of term {}, not at {mark}", applied.index, applied.term);
-        return Err(source.unfit(cause));
-    }
     let copied = copy(&source, store, path).await?;
     if digest_of(store)? != copied {
         return Err(source.unfit("what was copied is not what was read".to_owned()));
     }
     let loaded = Store::load_in_turns(store.clone(), rules).await?;
-    let members = Configuration::of(&loaded.membership());
-    if members != *configuration {
-        return Err(source.unfit(format!("its members are {members}, the snapshot's {configuration}")));
-    }
-    Ok(loaded)
+    loaded.differs_from(snapshot).map_or(Ok(loaded), |cause| Err(source.unfit(cause)))
 }
 
 /// Throws away what an import left that was cut short.

@@ -6,7 +6,8 @@ use detcd_core::ids::{Index, Term};
 use detcd_core::raft::snapshot::Snapshot;
 use detcd_core::raft::{Configuration, LogPosition};
 
-use super::backend::{Frozen, Slice, Visit};
+use super::Store;
+use super::backend::{Backend, Frozen, Slice, Visit};
 use super::buckets::{self, Bucket};
 use crate::codec::member;
 use crate::fault::Fault;
@@ -42,5 +43,16 @@ pub fn read_metadata(store: &impl Frozen) -> Result<Snapshot, Fault> {
     match broken {
         Some(cause) => Err(damaged(cause)),
         None => Ok(Snapshot { mark: LogPosition::new(Index(mark.index.0), Term(mark.term.0)), configuration }),
+    }
+}
+
+impl<B: Backend> Store<B> {
+    /// Why a store that a leader sent is not the one that its message announced, if it is not.
+    pub(crate) fn differs_from(&self, Snapshot { mark, configuration }: &Snapshot) -> Option<String> {
+        let (applied, members) = (self.applied(), Configuration::of(&self.membership()));
+        if LogPosition::new(applied.index, applied.term) != *mark {
+            return Some(format!("the store ends at index {} of term {}, not at {mark}", applied.index, applied.term));
+        }
+        (members != *configuration).then(|| format!("its members are {members}, the snapshot's {configuration}"))
     }
 }

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use detcd_core::raft::snapshot::Snapshot;
-use detcd_core::raft::{Configuration, LogPosition};
 use tokio::sync::mpsc;
 
 use crate::clock::Instant;
@@ -55,15 +54,7 @@ pub(super) async fn receive<B: Backend>(
     }
     load(store, &waiting).await?;
     let loaded = Store::load_in_turns(store.clone(), rules).await?;
-    let (applied, configuration) = (loaded.applied(), Configuration::of(&loaded.membership()));
-    let mark = LogPosition::new(applied.index, applied.term);
-    if mark != snapshot.mark {
-        return Err(refused(format!("it ends at {mark}, not at {}", snapshot.mark)));
-    }
-    if configuration != snapshot.configuration {
-        return Err(refused(format!("its members are {configuration}, the snapshot's {}", snapshot.configuration)));
-    }
-    Ok(loaded)
+    loaded.differs_from(snapshot).map_or(Ok(loaded), |cause| Err(refused(cause)))
 }
 
 /// What a row takes of memory while it waits.
@@ -92,6 +83,7 @@ fn refused(cause: impl ToString) -> Fault {
 #[cfg(test)]
 mod tests {
     use detcd_core::ids::{Index, MemberId, Term};
+    use detcd_core::raft::{Configuration, LogPosition};
 
     use super::*;
     use crate::store::memory::MemoryBackend;
