@@ -1,4 +1,4 @@
-//! The body of an answer in pieces.
+//! The body of a gRPC answer whose message is encoded already, in one piece or in many.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -10,20 +10,28 @@ use detcd_io::turn;
 use detcd_server::respond::chunked_range::ChunkedRange;
 use http_body::Frame;
 
+/// After a longer piece others have their turn.
+const SMALL_BYTES_MAX: usize = 4096;
+
 /// Sends the pieces that a response carries in place of its message.
 pub(crate) fn in_pieces(mut response: Response<Body>) -> Response<Body> {
     let Some(pieces) = response.extensions_mut().remove::<ChunkedRange>() else { return response };
-    response.map(|_| Body::new(ChunkedBody { pieces, rests: false, has_ended: false }))
+    response.map(|_| body_of(std::iter::from_fn(move || pieces.next())))
 }
 
-struct ChunkedBody {
-    pieces: ChunkedRange,
+/// These pieces, and then the status OK.
+pub(super) fn body_of(pieces: impl Iterator<Item = Bytes> + Send + Unpin + 'static) -> Body {
+    Body::new(ChunkedBody { pieces, rests: false, has_ended: false })
+}
+
+struct ChunkedBody<I> {
+    pieces: I,
     /// Others have their turn before the next piece.
     rests: bool,
     has_ended: bool,
 }
 
-impl HttpBody for ChunkedBody {
+impl<I: Iterator<Item = Bytes> + Unpin> HttpBody for ChunkedBody<I> {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -37,7 +45,7 @@ impl HttpBody for ChunkedBody {
             return Poll::Pending;
         }
         if let Some(piece) = self.pieces.next() {
-            self.rests = true;
+            self.rests = SMALL_BYTES_MAX < piece.len();
             return Poll::Ready(Some(Ok(Frame::data(piece))));
         }
         if std::mem::replace(&mut self.has_ended, true) {
@@ -80,6 +88,14 @@ mod tests {
         assert_eq!(trailers.get("grpc-status").map(HeaderValue::as_bytes), Some(&b"0"[..]));
         assert!(6 == pieces && 9 * 50_000 < bytes, "{pieces} pieces of {bytes} bytes");
         assert!(body.frame().await.is_none());
+    }
+
+    #[test]
+    fn others_have_their_turn_after_a_large_piece_only() {
+        let mut body = body_of([SMALL_BYTES_MAX, SMALL_BYTES_MAX + 1].map(|bytes| vec![0; bytes].into()).into_iter());
+        let mut context = Context::from_waker(std::task::Waker::noop());
+        let is_ready = [(); 4].map(|()| Pin::new(&mut body).poll_frame(&mut context).is_ready());
+        assert_eq!(is_ready, [true, true, false, true]);
     }
 
     #[tokio::test]

@@ -2,21 +2,18 @@
 //!
 //! tonic's way there is made for streams, with two buffers and several boxes for every request. Invariant: nothing is refused here. Whatever is unusual or wrong goes tonic's way, as it came.
 
-use std::convert::Infallible;
-use std::pin::Pin;
-use std::task::{Context, Poll};
-
 use axum::body::{Body, HttpBody};
 use axum::http::header::CONTENT_TYPE;
-use axum::http::{HeaderMap, HeaderValue, Request, Response};
+use axum::http::{Request, Response};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use detcd_proto::etcdserverpb::{PutRequest, PutResponse};
 use futures_util::{StreamExt as _, stream};
-use http_body::Frame;
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use prost::Message as _;
 use tonic::Status;
 use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataMap};
+
+use super::chunked_body::body_of;
 
 /// A byte that says whether the message is packed, and four for its length.
 const PREFIX_BYTES: usize = 5;
@@ -55,36 +52,18 @@ pub(super) fn respond(answered: Result<tonic::Response<PutResponse>, Status>) ->
     bytes.put_u8(0);
     bytes.put_u32(u32::try_from(length).expect("the one value in it came in a request"));
     message.encode_raw(&mut bytes);
-    let mut response = Response::new(Body::new(OneMessage { message: Some(bytes.into()), has_ended: false }));
+    let mut response = Response::new(body_of(std::iter::once(bytes.into())));
     (*response.headers_mut(), *response.extensions_mut()) = (metadata.into_headers(), extensions);
     response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
     response
 }
 
-struct OneMessage {
-    message: Option<Bytes>,
-    has_ended: bool,
-}
-
-impl HttpBody for OneMessage {
-    type Data = Bytes;
-    type Error = Infallible;
-
-    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let frame = self.message.take().map(Frame::data).or_else(|| {
-            let fine = || HeaderMap::from_iter([(Status::GRPC_STATUS, HeaderValue::from_static("0"))]);
-            (!std::mem::replace(&mut self.has_ended, true)).then(|| Frame::trailers(fine()))
-        });
-        Poll::Ready(frame.map(Ok))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.has_ended
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::convert::Infallible;
+
+    use axum::http::HeaderValue;
+
     use super::*;
 
     /// A put of the key `k`.
