@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use axum::http::StatusCode;
 use detcd_io::copier::{CopierHandle, copier};
 use detcd_io::disk::MemoryDisk;
 use detcd_io::store::backend::{Backend as _, RawRow};
@@ -106,5 +107,19 @@ async fn rows_are_for_those_who_say_that_they_take_them() {
     assert_eq!(a.network.snapshot_format(b.id), Format::Rows);
     // An etcd in its place.
     answer_to(&a, &request("POST /raft", &format!("{INTRODUCTION}X-PeerURLs: http://127.0.0.1:1\r\n"), b"")).await;
+    assert_eq!(a.network.snapshot_format(b.id), Format::Bbolt);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn who_has_no_path_for_rows_gets_a_file_next() {
+    let (mut a, mut b) = (Talker::new(1).await, Talker::new(2).await);
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    b.address = listener.local_addr().unwrap().to_string();
+    let not_found = axum::Router::new().fallback(async |_: Bytes| StatusCode::NOT_FOUND);
+    tokio::spawn(serve::serve(Listener::of(listener), not_found, std::future::pending));
+    a.knows(&[&b]);
+    a.network.peer(b.id).unwrap().snapshots.set_format(Format::Rows);
+    a.network.send_snapshot(b.id, snapshot(9), copies(0).await.stream(Format::Rows).await.unwrap());
+    assert!(!is_received(&mut a).await);
     assert_eq!(a.network.snapshot_format(b.id), Format::Bbolt);
 }
