@@ -243,14 +243,15 @@ fn open_env(directory: &Path, skips_fsync: bool) -> Result<Env<WithoutTls>, Faul
         // SAFETY: the directory is locked for this process, and the file's metas and length were checked.
         match unsafe { options.open(directory) } {
             Ok(env) => return Ok(env),
-            Err(error) if map_bytes / 2 >= MAP_BYTES_LEAST && is_no_memory(&error) => map_bytes /= 2,
+            Err(error) if map_bytes / 2 >= MAP_BYTES_LEAST && is_too_large(&error) => map_bytes /= 2,
             Err(error) => return Err(fault(directory, "open", error)),
         }
     }
 }
 
-fn is_no_memory(error: &heed::Error) -> bool {
-    matches!(error, heed::Error::Io(error) if error.kind() == ErrorKind::OutOfMemory)
+/// Linux says that it has no memory; Valgrind, that the length is invalid.
+fn is_too_large(error: &heed::Error) -> bool {
+    matches!(error, heed::Error::Io(error) if matches!(error.kind(), ErrorKind::OutOfMemory | ErrorKind::InvalidInput))
 }
 
 /// What LMDB said, with the file that it is about. Calls of the system that failed are told as those of any other file.
