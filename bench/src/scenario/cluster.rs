@@ -268,7 +268,9 @@ impl ScenarioRunner<'_> {
         };
         let disturbed = async { run(&plan, |_| ()).await.map_err(ScenarioError::from) };
         let (took, disturbed) = tokio::try_join!(level, disturbed)?;
-        let [quiet, disturbed] = [&quiet, &disturbed].map(|report| millis(&report.latency, 0.99));
-        Ok(vec![took.as_secs_f64(), quiet, disturbed, disturbed / quiet])
+        // The member shares processors and disk with the others from now on, which costs something without any catching up.
+        let afterwards = run(&plan, |_| ()).await?;
+        let [quiet, disturbed, afterwards] = [quiet, disturbed, afterwards].map(|report| millis(&report.latency, 0.99));
+        Ok(vec![took.as_secs_f64(), quiet, disturbed, afterwards, disturbed / quiet, disturbed / afterwards])
     }
 }

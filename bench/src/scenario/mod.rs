@@ -241,7 +241,9 @@ const CLUSTER_CATCH_UP: &[Metric] = &[
     at_most_of_etcd(1.0 / 3.0, "start to level, s", 2),
     metric("put p99 ms, quiet", 2),
     metric("put p99 ms, meanwhile", 2),
+    metric("put p99 ms, afterwards", 2),
     at_most(1.5, "put p99, meanwhile / quiet", 2),
+    metric("put p99, meanwhile / afterwards", 2),
 ];
 
 impl Scenario {
