@@ -14,6 +14,11 @@ const BLOCK_BYTES: usize = 4096;
 /// A larger append is left to the cache, which spares a copy here.
 const APPEND_BYTES_MAX: usize = 256 << 10;
 
+/// A small append that reaches new blocks writes so many bytes, the rest of them zeros. The first write to a block changes the file's metadata, which the sync must then write, too; so only few syncs have to.
+const AHEAD_BYTES: usize = 128 << 10;
+/// What is small: larger appends would soon have used the zeros up, and so be written twice for little.
+const SMALL_BYTES_MAX: usize = 8 << 10;
+
 /// Whether a file is written so.
 #[derive(Debug, Default)]
 pub(super) enum Direct {
@@ -32,6 +37,8 @@ pub(super) struct Appender {
     size_bytes: u64,
     /// Where the last append ended. The bytes of its block up to there are at the beginning of the blocks in `memory`.
     end: Option<u64>,
+    /// Up to where blocks were written.
+    written: u64,
     memory: Vec<u8>,
 }
 
@@ -39,18 +46,23 @@ impl Direct {
     /// Writes `bytes` to `file`, which has only zeros from `offset` on.
     pub(super) fn append(&mut self, file: &fs::File, bytes: &[u8], offset: u64) -> io::Result<()> {
         if matches!(self, Self::Untried) {
-            *self = Appender::open(file).map_or(Self::Refused, Self::Open);
+            *self = Appender::open(file).map_or_else(|error| Self::refused(&error), Self::Open);
         }
         if let Self::Open(appender) = self
             && appender.takes(bytes, offset)
         {
             match appender.append(file, bytes, offset) {
                 // Its blocks are larger, for instance. Nothing was written.
-                Err(error) if error.kind() == io::ErrorKind::InvalidInput => *self = Self::Refused,
+                Err(error) if error.kind() == io::ErrorKind::InvalidInput => *self = Self::refused(&error),
                 written => return written,
             }
         }
         file.write_all_at(bytes, offset)
+    }
+
+    fn refused(error: &io::Error) -> Self {
+        tracing::info!(%error, "no direct writes here; this WAL file is written through the page cache");
+        Self::Refused
     }
 }
 
@@ -58,9 +70,12 @@ impl Appender {
     fn open(file: &fs::File) -> io::Result<Self> {
         // The file may have another name by now.
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-        let file = fs::File::options().write(true).custom_flags(nix::libc::O_DIRECT).open(path)?;
+        Self::over(fs::File::options().write(true).custom_flags(nix::libc::O_DIRECT).open(path)?)
+    }
+
+    fn over(file: fs::File) -> io::Result<Self> {
         let memory = vec![0; APPEND_BYTES_MAX + 2 * BLOCK_BYTES];
-        Ok(Self { size_bytes: file.metadata()?.len(), file, end: None, memory })
+        Ok(Self { size_bytes: file.metadata()?.len(), file, end: None, written: 0, memory })
     }
 
     fn takes(&self, bytes: &[u8], offset: u64) -> bool {
@@ -77,13 +92,18 @@ impl Appender {
             cached.read_exact_at(&mut blocks[..earlier], start)?;
         }
         let filled = earlier + bytes.len();
-        let length = filled.next_multiple_of(BLOCK_BYTES);
+        let mut length = filled.next_multiple_of(BLOCK_BYTES);
+        let is_new = self.written < start + length as u64;
+        if is_new && bytes.len() <= SMALL_BYTES_MAX && start + AHEAD_BYTES as u64 <= self.size_bytes {
+            length = AHEAD_BYTES;
+        }
         blocks[earlier..filled].copy_from_slice(bytes);
         blocks[filled..length].fill(0);
         self.file.write_all_at(&blocks[..length], start)?;
         if BLOCK_BYTES <= filled {
             blocks.copy_within(filled - filled % BLOCK_BYTES..filled, 0);
         }
+        self.written = self.written.max(start + length as u64);
         self.end = Some(offset + bytes.len() as u64);
         Ok(())
     }
@@ -99,6 +119,25 @@ mod tests {
         let edges =
             proptest::sample::select(vec![1, BLOCK_BYTES - 1, BLOCK_BYTES, APPEND_BYTES_MAX, APPEND_BYTES_MAX + 1]);
         proptest::collection::vec(prop_oneof![1..3 * BLOCK_BYTES, edges], 1..8)
+    }
+
+    /// Who overwrites the file behind the appender's back sees how far each append reaches.
+    #[test]
+    fn small_appends_write_ahead_once_and_large_ones_never() {
+        let file = tempfile::tempfile().unwrap();
+        file.set_len(1 << 20).unwrap();
+        let mut appender = Appender::over(file.try_clone().unwrap()).unwrap();
+        let mut offset = 0;
+        let mut reach = |length: usize| {
+            let end = (offset + length).next_multiple_of(BLOCK_BYTES);
+            let mut behind = vec![0xff; AHEAD_BYTES];
+            file.write_all_at(&behind, end as u64).unwrap();
+            appender.append(&file, &vec![1; length], offset as u64).unwrap();
+            file.read_exact_at(&mut behind, end as u64).unwrap();
+            offset += length;
+            behind.iter().take_while(|byte| **byte == 0).count() / BLOCK_BYTES
+        };
+        assert_eq!([1, BLOCK_BYTES, AHEAD_BYTES, 1, BLOCK_BYTES].map(&mut reach), [31, 0, 0, 0, 30]);
     }
 
     proptest! {
