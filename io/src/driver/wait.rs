@@ -10,6 +10,10 @@ use crate::store::backend::Backend;
 use crate::wal;
 use crate::workers::commit::Completion;
 
+/// While so many proposals wait, more are likely on their way. The runtime would run the driver right after each connection; it lets them all go first, so that their requests share a message
+/// to each member, and a sync. A lone client would pay for that with the wake of a second worker.
+const BUSY_PROPOSALS: usize = 2;
+
 /// Who asks, and who ends it.
 pub(super) struct Queues {
     asks: mpsc::Receiver<Request>,
@@ -64,7 +68,7 @@ impl<B: Backend> Driver<B> {
         let Queues { asks, urgent, stop } = &mut self.queues;
         let (lines, arrivals) = (&mut self.durable.lines, self.line.arrivals());
         // In the order of their importance.
-        tokio::select! {
+        let wake = tokio::select! {
             biased;
             report = lines.reports.recv() => Wake::Report(report),
             completion = lines.completions.recv() => Wake::Completion(completion),
@@ -75,7 +79,11 @@ impl<B: Backend> Driver<B> {
             ask = asks.recv(), if takes_asks => ask.map_or(Wake::Stop, Wake::Asks),
             () = send(&lines.log, &mut self.durable.outgoing), if !takes_asks => Wake::Sent,
             () = self.timers.alarm.until(deadline) => Wake::Time,
+        };
+        if matches!(wake, Wake::Asks(_)) && BUSY_PROPOSALS <= self.callers.proposals() {
+            tokio::task::yield_now().await;
         }
+        wake
     }
 }
 
