@@ -34,6 +34,7 @@ use crate::auth::{Administrator, Caller};
 use crate::cluster::forward::MemberClient;
 use crate::cluster::promotions::Promotions;
 use crate::corruption::found::Found;
+use crate::header;
 use crate::overload;
 use crate::respond::reply_budget::ReplyBudget;
 use crate::status::{self, Refused};
@@ -391,7 +392,7 @@ impl<B: Backend> ServerContext<B> {
     /// As [`Self::check_metadata`], but for the learner.
     pub fn check_metadata_at_any<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
         let metadata = request.metadata();
-        if let Some(version) = metadata.get("client-api-version")
+        if let Some(version) = header::find(metadata.as_ref(), "client-api-version")
             && std::str::from_utf8(version.as_bytes()).is_err()
         {
             return Err(Refused::ClientApiVersion.into());
@@ -405,7 +406,7 @@ impl<B: Backend> ServerContext<B> {
     /// Whether a client wants to be served only while there is a leader.
     #[must_use]
     pub fn wants_leader(&self, metadata: &MetadataMap) -> bool {
-        metadata.get("hasleader").is_some_and(|value| value.as_bytes() == b"true")
+        header::find(metadata.as_ref(), "hasleader").is_some_and(|value| value.as_bytes() == b"true")
     }
 
     /// Takes `message` through the log, as the request of `field` that `caller` makes, and waits until it is applied here.

@@ -16,6 +16,7 @@ pub mod context;
 pub mod corruption;
 pub mod flags;
 pub mod grpc;
+pub mod header;
 pub mod json;
 pub mod lease;
 pub mod life;

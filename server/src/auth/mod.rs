@@ -27,6 +27,7 @@ use tonic::{Request, Status};
 use self::authenticator::TokenKind;
 use crate::certificate::ClientCertificate;
 use crate::context::ServerContext;
+use crate::header;
 use crate::overload::BusyConnection;
 use crate::status;
 use crate::timeline::{Phase, Timeline};
@@ -68,11 +69,11 @@ impl Caller {
 
     /// Whoever sent this request. A token counts more than a certificate, also a wrong one.
     pub(crate) fn of<T>(request: &Request<T>) -> Self {
-        let metadata = request.metadata();
-        let token = TOKEN_KEYS.into_iter().find_map(|key| metadata.get(key));
+        let headers = request.metadata().as_ref();
+        let token = TOKEN_KEYS.into_iter().find_map(|key| header::find(headers, key));
         let certificate = request.extensions().get::<ClientCertificate>();
         // A gateway shows its own.
-        let certificate = certificate.filter(|_| metadata.get("grpcgateway-accept").is_none());
+        let certificate = certificate.filter(|_| header::find(headers, "grpcgateway-accept").is_none());
         let certified = certificate.map(|certificate| Arc::clone(&certificate.common_name));
         let who = Who::Client { token: token.map(|token| text(token.as_bytes())), certified };
         let when_full = request.extensions().get::<BusyConnection>().map_or(WhenFull::Wait, |_| WhenFull::Refuse);

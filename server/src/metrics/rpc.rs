@@ -15,6 +15,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, Request, Response, Version};
 use detcd_io::clock::Instant;
 use detcd_io::stats::Histogram;
+use detcd_server::header;
 use detcd_server::timeline::Timeline;
 
 use self::Kind::{BidiStream, ServerStream, Unary};
@@ -228,14 +229,15 @@ impl Rpcs {
     }
 
     fn on_client(&self, kind: Kind, headers: &HeaderMap) {
-        let version = match headers.get("client-api-version").map(|value| std::str::from_utf8(value.as_bytes())) {
-            None => Some("unknown"),
-            Some(Ok(version)) => {
-                Some(version).filter(|text| text.len() <= VERSION_BYTES_MAX && *text != OTHER_VERSIONS)
-            }
-            // Refused as a whole.
-            Some(Err(_)) => return,
-        };
+        let version =
+            match header::find(headers, "client-api-version").map(|value| std::str::from_utf8(value.as_bytes())) {
+                None => Some("unknown"),
+                Some(Ok(version)) => {
+                    Some(version).filter(|text| text.len() <= VERSION_BYTES_MAX && *text != OTHER_VERSIONS)
+                }
+                // Refused as a whole.
+                Some(Err(_)) => return,
+            };
         let (others, places) = self.clients.split_last().expect("a place for the others");
         let same = |place: &&Clients| {
             version.is_some_and(|version| **place.version.get_or_init(|| version.into()) == *version)
@@ -366,7 +368,7 @@ impl Drop for Call {
 
 /// The result that headers or trailers tell.
 fn code(headers: &HeaderMap) -> Option<usize> {
-    let status = headers.get("grpc-status")?;
+    let status = header::find(headers, "grpc-status")?;
     let code = status.to_str().ok().and_then(|text| text.parse().ok());
     Some(code.filter(|code| *code < CODES.len()).unwrap_or(UNKNOWN))
 }

@@ -10,6 +10,7 @@ use axum::body::{Body, HttpBody};
 use axum::http::{HeaderValue, Request, Response};
 use bytes::buf::Reader;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use detcd_server::header;
 use flate2::Compression;
 use flate2::bufread::GzDecoder;
 use flate2::write::GzEncoder;
@@ -24,7 +25,7 @@ const STEP: usize = 64 << 10;
 
 /// Unpacks a request that is packed, each message up to so many bytes. Says whether it was: then the answer is to be packed, too.
 pub(crate) fn unpack(request: &mut Request<Body>, bytes_max: usize) -> bool {
-    let is_packed = request.headers().get(ENCODING).is_some_and(|encoding| encoding.as_bytes() == GZIP);
+    let is_packed = header::find(request.headers(), ENCODING).is_some_and(|encoding| encoding.as_bytes() == GZIP);
     if is_packed {
         request.headers_mut().remove(ENCODING);
         let body = std::mem::take(request.body_mut());

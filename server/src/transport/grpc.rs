@@ -11,6 +11,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, Request, Response, Version};
 use detcd_proto::etcdserverpb::RangeStreamResponse;
 use detcd_proto::etcdserverpb::kv_server::Kv;
+use detcd_server::header;
 use detcd_server::respond::chunked_range::AcceptsChunks;
 use detcd_server::respond::reply_budget::SharedPermit;
 use http_body_util::BodyExt as _;
@@ -100,7 +101,7 @@ impl GrpcServices {
         request.extensions_mut().insert(AcceptsChunks);
         let is_packed = compression::unpack(&mut request, self.receive_max);
         // Borrowed and pinned: what is moved from one future into the next takes its room in both.
-        let patience = request.headers().get(deadline::HEADER).cloned();
+        let patience = header::find(request.headers(), deadline::HEADER).cloned();
         let answered = deadline::within(patience, pin!(self.call(&mut request))).await;
         let response = keep_room(chunked_body::in_pieces(answered));
         let response = if is_packed { compression::pack(response) } else { response };
@@ -145,7 +146,7 @@ fn keep_room(mut response: Response<Body>) -> Response<Body> {
 /// Says what gRPC's Go server says of a message above the limit; tonic has words and a code of its own.
 fn etcds_size_error(mut response: Response<Body>, receive_max: usize) -> Response<Body> {
     let headers = response.headers_mut();
-    if headers.get("grpc-status").is_some_and(|code| code == "11")
+    if header::find(headers, "grpc-status").is_some_and(|code| code == "11")
         && let Some(found) = headers.get("grpc-message").and_then(|text| size_found(text.to_str().ok()?))
     {
         let text = format!("grpc: received message larger than max ({found} vs. {receive_max})");

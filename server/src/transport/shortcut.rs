@@ -7,6 +7,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{Request, Response};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use detcd_proto::etcdserverpb::{PutRequest, PutResponse};
+use detcd_server::header;
 use futures_util::{StreamExt as _, stream};
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use prost::Message as _;
@@ -20,7 +21,7 @@ const PREFIX_BYTES: usize = 5;
 
 /// The put that `request` is, if it is a usual one of up to `bytes_max`. Otherwise the request is as it was.
 pub(super) async fn take_put(request: &mut Request<Body>, bytes_max: usize) -> Option<tonic::Request<PutRequest>> {
-    if request.uri().path() != "/etcdserverpb.KV/Put" || request.headers().contains_key("grpc-encoding") {
+    if request.uri().path() != "/etcdserverpb.KV/Put" || header::find(request.headers(), "grpc-encoding").is_some() {
         return None;
     }
     let first = request.body_mut().frame().await;
