@@ -37,6 +37,14 @@ pub trait Host<B: Backend>: Send {
     /// There is no room for it.
     fn run_blocking(&mut self, name: &str, part: impl Future<Output = ()> + Send + 'static) -> io::Result<()>;
 
+    /// The same for the log writer, which is woken for every write and needs no timers.
+    ///
+    /// # Errors
+    /// As above.
+    fn run_log_writer(&mut self, name: &str, writer: impl Future<Output = ()> + Send + 'static) -> io::Result<()> {
+        self.run_blocking(name, writer)
+    }
+
     /// Runs the driver, which the parts that block wake all the time.
     fn run_driver<T: Send + 'static>(&mut self, driver: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
         tokio::spawn(driver)
@@ -102,8 +110,10 @@ pub async fn live<D: Disk, B: Backend, H: Host<B>>(
     let Assembled { driver, writer, committer, snapshot_workers, compactor, fanout, lessor, .. } = parts;
     let SnapshotWorkers { copier, installer, snapshot_sender } = snapshot_workers;
     let disk = writer.disk().clone();
+    let (writer, written) = with_end(writer.run());
+    host.run_log_writer("detcd-wal", writer).map_err(Failure::Process)?;
     let writing = [
-        run_to_end(host, "detcd-wal", writer.run())?,
+        written,
         run_to_end(host, "detcd-store", committer.run())?,
         run_to_end(host, "detcd-install", installer.run())?,
     ];
@@ -136,13 +146,19 @@ fn run_to_end<B: Backend>(
     name: &str,
     part: impl Future<Output = ()> + Send + 'static,
 ) -> Result<oneshot::Receiver<()>, Failure> {
-    let (running, ended) = oneshot::channel::<()>();
+    let (part, ended) = with_end(part);
+    host.run_blocking(name, part).map_err(Failure::Process)?;
+    Ok(ended)
+}
+
+/// A part, and what ends when it does.
+fn with_end(part: impl Future<Output = ()>) -> (impl Future<Output = ()>, oneshot::Receiver<()>) {
+    let (running, ended) = oneshot::channel();
     let part = async move {
         let _running = running;
         part.await;
     };
-    host.run_blocking(name, part).map_err(Failure::Process)?;
-    Ok(ended)
+    (part, ended)
 }
 
 /// From the first word to the others to the driver's end.

@@ -56,7 +56,7 @@ use crate::process::priority;
 use crate::process::revision_times;
 use crate::process::signals::Told;
 use crate::process::systemd::{ServiceManager, Stage};
-use crate::process::worker_threads::{Activity, Workers, run_alone};
+use crate::process::worker_threads::{Activity, Workers, run_alone, run_without_timers};
 use crate::traces::Tracer;
 use crate::transport::channel::channel;
 use crate::transport::connection_limit::{Listener, Places};
@@ -355,6 +355,11 @@ impl Host<Lmdb> for Process<'_> {
 
     fn run_blocking(&mut self, name: &str, part: impl Future<Output = ()> + Send + 'static) -> std::io::Result<()> {
         self.threads.push(run_alone(name, part)?);
+        Ok(())
+    }
+
+    fn run_log_writer(&mut self, name: &str, writer: impl Future<Output = ()> + Send + 'static) -> std::io::Result<()> {
+        self.threads.push(run_without_timers(name, writer)?);
         Ok(())
     }
 

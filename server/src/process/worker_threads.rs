@@ -107,6 +107,14 @@ pub(crate) fn run_alone(name: &str, part: impl Future<Output = ()> + Send + 'sta
     })
 }
 
+/// The same for a part that only waits for queues: it sleeps and wakes for less.
+pub(crate) fn run_without_timers(
+    name: &str,
+    part: impl Future<Output = ()> + Send + 'static,
+) -> io::Result<JoinHandle<()>> {
+    thread::Builder::new().name(name.to_owned()).spawn(|| futures_executor::block_on(part))
+}
+
 /// Wakes a worker whenever one has worked on for a while and no other has looked for news.
 fn watch(workers: &Handle, seen: &Activity) {
     let mut rests = 0;
