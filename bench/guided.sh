@@ -17,8 +17,9 @@ build() {
   CARGO_ENCODED_RUSTFLAGS="${flags[*]}" cargo build --release --target "$host" --target-dir "$guided/$1" -p detcd-server --bin detcd
 }
 
+# Both builds have the same cargo profile: it goes into the names of functions, by which the second one finds what the first one counted.
 # A member ends by a signal, so it counts in the file itself (%c). That has no room for profiles of values.
-CARGO_PROFILE_RELEASE_LTO=off CARGO_PROFILE_RELEASE_DEBUG=none build watched -Cprofile-generate -Cllvm-args=-runtime-counter-relocation -Cllvm-args=-disable-vp
+build watched -Cdebuginfo=0 -Cprofile-generate -Cllvm-args=-runtime-counter-relocation -Cllvm-args=-disable-vp
 watched=$guided/watched/$host/release/detcd
 if [ ! -e "$guided/seen.profdata" ] || [ "$watched" -nt "$guided/seen.profdata" ]; then
   rm -rf "$guided/seen"
@@ -30,4 +31,10 @@ if [ ! -e "$guided/seen.profdata" ] || [ "$watched" -nt "$guided/seen.profdata" 
   rm -rf "$guided/seen"
 fi
 build laid-out "-Cprofile-use=$guided/seen.profdata" -Cllvm-args=-disable-vp
-install "$guided/laid-out/$host/release/detcd" "$release/detcd"
+laid_out=$guided/laid-out/$host/release/detcd
+# The compiler says nothing of a profile that fits no function.
+if ! grep -qaFf <("$profdata" show --all-functions "$guided/seen.profdata" | grep -o '_[ZR]N[^:;]*detcd_core4raft[^:;]*') "$laid_out"; then
+  echo "$laid_out has none of the names in its profile, so it may not be guided: build it without stripping, and with one compiler and profile throughout" >&2
+  exit 1
+fi
+install "$laid_out" "$release/detcd"
