@@ -122,11 +122,11 @@ sim:
 report-check:
 	./sim/tests/report-check.sh
 
-# Crash points, one by one, and the simulator's own tests; before them what `check` asks of all other packages, which needs this build.
+# Crash points, one by one, and the simulator's own tests; before them what `check` asks of all other packages, which needs this build. ARGS are those of `cargo test`.
 sim-test:
 	RUSTFLAGS="--cfg madsim" cargo clippy --profile sim --target-dir target/sim -p detcd-sim --no-deps --all-targets -- -D warnings
 	RUSTFLAGS="--cfg madsim" RUSTDOCFLAGS="--cfg madsim -D warnings" cargo doc --profile sim --target-dir target/sim -p detcd-sim --no-deps --quiet
-	RUSTFLAGS="--cfg madsim" cargo test --profile sim --target-dir target/sim -p detcd-sim
+	RUSTFLAGS="--cfg madsim" cargo test --profile sim --target-dir target/sim -p detcd-sim $(ARGS)
 
 # How many lines of core a sample of runs reaches (needs a nightly toolchain with llvm-tools).
 sim-coverage:
