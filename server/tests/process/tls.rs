@@ -21,7 +21,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Node};
 use crate::member::{Home, free_port};
 
 /// An authority, and where it puts certificates and keys: `NAME.pem`, `NAME.key`.
@@ -228,7 +228,7 @@ async fn a_cluster_changes_to_tls_and_back_member_by_member() {
     let directory = tempfile::tempdir().unwrap();
     let authority = Authority::new(directory.path());
     authority.sign("member", "server");
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = Cluster::of_with(3, &["--snapshot-catchup-entries=5"]).await;
     let flags = [
         format!("--peer-cert-file={}", authority.path("server.pem")),
         format!("--peer-key-file={}", authority.path("server.key")),
@@ -251,6 +251,15 @@ async fn a_cluster_changes_to_tls_and_back_member_by_member() {
             node.ended();
             node.start().await;
             node.put("url", &url).await;
+        }
+        if scheme == "https" {
+            let stores = |node: &Node| node.home.log().matches("received and saved database snapshot").count();
+            let away = cluster.follower().await;
+            cluster.miss_entries(away, "a value").await;
+            let before = stores(&cluster.nodes[away]);
+            cluster.nodes[away].start().await;
+            cluster.agree().await;
+            assert!(before < stores(&cluster.nodes[away]), "a store comes by TLS, too");
         }
         cluster.agree().await;
     }

@@ -196,6 +196,14 @@ impl Cluster {
         }
     }
 
+    /// Kills a member, and puts more than the others keep with `--snapshot-catchup-entries=5`.
+    pub(crate) async fn miss_entries(&mut self, away: usize, value: &str) {
+        self.nodes[away].kill();
+        for _ in 0..30 {
+            self.nodes[(away + 1) % self.nodes.len()].put("missed", value).await;
+        }
+    }
+
     /// Adds a member and starts it; a member is known to the cluster before it runs.
     pub(crate) async fn add(&mut self, by: usize, is_learner: bool) -> u64 {
         let node = Node::new(&self.directory, self.nodes.len());

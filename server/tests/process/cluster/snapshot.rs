@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 use detcd_proto::etcdserverpb as pb;
 use nix::sys::signal::Signal;
 use pb::watch_request::RequestUnion;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_stream::StreamExt as _;
@@ -14,6 +16,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Streaming};
 
 use super::{Cluster, Node, PATIENCE};
+use crate::member::free_port;
 
 /// More than a leader sends to a member that does not answer.
 const MISSED: i64 = 700;
@@ -136,6 +139,40 @@ async fn a_watcher_is_told_that_a_leaders_store_is_compacted() {
     assert_eq!((ended.canceled, ended.compact_revision), (true, last));
     node.maintenance().defragment(pb::DefragmentRequest {}).await.unwrap();
     served.finish().await;
+}
+
+/// Passes connections on to a port, but ends the first one that posts rows after a megabyte.
+async fn cut_first_rows(listener: TcpListener, port: u16) {
+    let has_cut = Arc::new(AtomicBool::new(false));
+    while let Ok((mut from, _)) = listener.accept().await {
+        let has_cut = Arc::clone(&has_cut);
+        tokio::spawn(async move {
+            let (mut to, mut head) = (TcpStream::connect(("127.0.0.1", port)).await?, [0; 24]);
+            from.read_exact(&mut head).await?;
+            to.write_all(&head).await?;
+            if head == *b"POST /raft/snapshot-rows" && !has_cut.swap(true, Ordering::Relaxed) {
+                tokio::io::copy(&mut from.take(1 << 20), &mut to).await.map(drop)
+            } else {
+                copy_bidirectional(&mut from, &mut to).await.map(drop)
+            }
+        });
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rows_that_are_cut_off_leave_nothing_and_are_sent_again() {
+    let mut cluster = Cluster::of_with(3, &["--snapshot-catchup-entries=5"]).await;
+    let away = cluster.follower().await;
+    cluster.miss_entries(away, &"v".repeat(100_000)).await;
+    let (node, port) = (&mut cluster.nodes[away], free_port());
+    tokio::spawn(cut_first_rows(TcpListener::bind(("127.0.0.1", node.home.peer_port)).await.unwrap(), port));
+    node.home.add(&[&format!("--listen-peer-urls=http://127.0.0.1:{port}")]);
+    node.start().await;
+    node.home.logs("it was cut off").await;
+    cluster.agree().await;
+    let files = std::fs::read_dir(cluster.nodes[away].home.data_dir().join("member")).unwrap();
+    let names: Vec<String> = files.map(|file| file.unwrap().file_name().into_string().unwrap()).collect();
+    assert!(!names.iter().any(|name| name.starts_with("lmdb.")), "{names:?}");
 }
 
 fn with_token<T>(token: &str, message: T) -> Request<T> {
