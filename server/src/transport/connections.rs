@@ -270,4 +270,11 @@ mod tests {
         assert_eq!(answer_after(1_000).await, HEADERS);
         assert_eq!(answer_after(10_000).await, GOAWAY, "but not any number");
     }
+
+    #[tokio::test]
+    async fn an_answer_that_is_not_of_grpc_has_a_date_by_http2_too() {
+        let request = Request::builder().version(Version::HTTP_2).body(Body::empty()).unwrap();
+        let response = Answering { grpc: None, http: Router::new() }.call(request).await.unwrap();
+        assert!(httpdate::parse_http_date(response.headers()[DATE].to_str().unwrap()).is_ok());
+    }
 }
