@@ -96,7 +96,8 @@ impl Config {
 impl Limits {
     /// etcd's bounds where it has them, ours where it has none.
     pub const DEFAULT: Self = Self {
-        append_bytes_max: MIB,
+        // A leader encodes a message in one go, and what it has for other members waits meanwhile.
+        append_bytes_max: MIB / 16,
         in_flight_messages_max: 512,
         in_flight_bytes_max: 64 * MIB,
         apply_entries_max: 1024,

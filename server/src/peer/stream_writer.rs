@@ -16,6 +16,7 @@ use detcd_io::peer::limits;
 use detcd_io::peer::outbox::{Full, Outbox};
 use detcd_io::peer::stream::{Encoder, Kind};
 use detcd_io::stats::add;
+use detcd_io::turn;
 use http_body::{Body, Frame};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, timeout};
@@ -25,7 +26,7 @@ use super::remote::Remote;
 use super::times;
 
 /// Bytes of messages that are handed to the connection at once, unless a single message is larger.
-const PART_BYTES: usize = 256 << 10;
+const PART_BYTES: usize = 128 << 10;
 
 /// The writing side of a stream, connected or not.
 #[derive(Debug)]
@@ -187,10 +188,34 @@ async fn say(
     (sink, talk): (&mpsc::Sender<Bytes>, &PeerTraffic),
 ) -> bool {
     for message in messages {
-        encoder.put(&message, out);
-        if PART_BYTES <= out.len() && !part(out, sink, talk).await {
-            return false;
+        if PART_BYTES <= out.len() {
+            if !part(out, sink, talk).await {
+                return false;
+            }
+            // A member that catches up is sent megabytes at once. The driver and the other streams must not wait for all of them.
+            turn::end().await;
         }
+        encoder.put(&message, out);
     }
     out.is_empty() || part(out, sink, talk).await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use detcd_core::ids::{MemberId, Term};
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn others_have_their_turn_between_two_parts() {
+        let message = Message::HeartbeatAnswered { term: Term(1), context: vec![1; PART_BYTES].into() };
+        let (mut encoder, mut out) = (Encoder::new(Kind::Messages, MemberId(1), MemberId(2)), BytesMut::new());
+        let ((sink, parts), talk) = (mpsc::channel(9), PeerTraffic::default());
+        let mut saying = pin!(say(vec![message; 3].into(), &mut encoder, &mut out, (&sink, &talk)));
+        let turns = [(); 3].map(|()| (saying.as_mut().now_or_never(), parts.len()));
+        assert_eq!(turns, [(None, 1), (None, 2), (Some(true), 3)]);
+    }
 }
