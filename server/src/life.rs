@@ -45,6 +45,9 @@ pub trait Host<B: Backend>: Send {
         self.run_blocking(name, writer)
     }
 
+    /// Lets other threads go before the calling one, which is that of a part that blocks.
+    fn give_way() {}
+
     /// Runs the driver, which the parts that block wake all the time.
     fn run_driver<T: Send + 'static>(&mut self, driver: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
         tokio::spawn(driver)
@@ -110,13 +113,15 @@ pub async fn live<D: Disk, B: Backend, H: Host<B>>(
     let Assembled { driver, writer, committer, snapshot_workers, compactor, fanout, lessor, .. } = parts;
     let SnapshotWorkers { copier, installer, snapshot_sender } = snapshot_workers;
     let disk = writer.disk().clone();
+    let give_way: fn() = H::give_way;
+    let installing = async move {
+        give_way();
+        installer.run().await;
+    };
     let (writer, written) = with_end(writer.run());
     host.run_log_writer("detcd-wal", writer).map_err(Failure::Process)?;
-    let writing = [
-        written,
-        run_to_end(host, "detcd-store", committer.run())?,
-        run_to_end(host, "detcd-install", installer.run())?,
-    ];
+    let writing =
+        [written, run_to_end(host, "detcd-store", committer.run())?, run_to_end(host, "detcd-install", installing)?];
     // These end with those who ask them, and have nothing to bring to an end.
     host.run_blocking("detcd-copy", copier.run()).map_err(Failure::Process)?;
     host.run_blocking("detcd-receiver", receiver.run()).map_err(Failure::Process)?;

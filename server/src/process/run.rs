@@ -363,6 +363,10 @@ impl Host<Lmdb> for Process<'_> {
         Ok(())
     }
 
+    fn give_way() {
+        priority::give_way();
+    }
+
     fn run_driver<T: Send + 'static>(
         &mut self,
         driver: impl Future<Output = T> + Send + 'static,

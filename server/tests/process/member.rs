@@ -227,6 +227,14 @@ impl Member {
         Self { child: command.spawn().unwrap() }
     }
 
+    /// How nice its thread of this name is.
+    pub(crate) fn niceness(&self, thread: &str) -> i32 {
+        let tasks = std::fs::read_dir(format!("/proc/{}/task", self.child.id())).unwrap();
+        let mut stats = tasks.filter_map(|task| std::fs::read_to_string(task.unwrap().path().join("stat")).ok());
+        let stat = stats.find(|stat| stat.contains(&format!("({thread})"))).unwrap();
+        stat.split(' ').nth(18).unwrap().parse().unwrap()
+    }
+
     pub(crate) fn is_running(&mut self) -> bool {
         self.child.try_wait().unwrap().is_none()
     }

@@ -103,6 +103,7 @@ impl Served {
         reading.await.unwrap();
         cluster.nodes[away].home.logs("applied snapshot").await;
         cluster.nodes[away].home.logs(r#""format":"Rows""#).await;
+        assert!(0 < cluster.nodes[away].process.as_ref().unwrap().niceness("detcd-install"), "others go first");
         cluster.nodes[away].kill();
         cluster.nodes[away].start().await;
         assert!(written <= cluster.agree().await);
