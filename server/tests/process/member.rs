@@ -186,7 +186,9 @@ impl Home {
                 let probe = detcd_proto::etcdserverpb::RangeRequest { key: "probe".into(), ..Default::default() };
                 // Whoever has no name is told so by a member that serves others.
                 let is_served = |why: tonic::Status| why.message() == "etcdserver: user name is empty";
-                if client.range(probe).await.map_or_else(is_served, |_| true) {
+                // A member that has not joined yet lets requests wait.
+                let answered = tokio::time::timeout(PATIENCE, client.range(probe)).await;
+                if answered.is_ok_and(|answer| answer.map_or_else(is_served, |_| true)) {
                     return client;
                 }
             }
