@@ -174,6 +174,10 @@ pub(crate) async fn receive<D: Disk, B: Backend>(
     snapshot: &Snapshot,
 ) -> Result<Store<B>, Fault> {
     let source = Source::open(disk, path.to_owned()).await?;
+    // A file tells where it stands at once, so a wrong one is not copied first.
+    if let Some(cause) = source.applied().differs_from(snapshot.mark) {
+        return Err(source.unfit(cause));
+    }
     let copied = copy(&source, store, path).await?;
     if digest_of(store)? != copied {
         return Err(source.unfit("what was copied is not what was read".to_owned()));

@@ -8,6 +8,7 @@ use detcd_core::raft::{Configuration, LogPosition};
 
 use super::Store;
 use super::backend::{Backend, Frozen, Slice, Visit};
+use super::batch::Applied;
 use super::buckets::{self, Bucket};
 use crate::codec::member;
 use crate::fault::Fault;
@@ -46,13 +47,20 @@ pub fn read_metadata(store: &impl Frozen) -> Result<Snapshot, Fault> {
     }
 }
 
+impl Applied {
+    /// Why a store that stands here is not the snapshot at `mark`, if it is not.
+    pub(crate) fn differs_from(self, mark: LogPosition) -> Option<String> {
+        let Self { index, term } = self;
+        (LogPosition::new(index, term) != mark)
+            .then(|| format!("the store ends at index {index} of term {term}, not at {mark}"))
+    }
+}
+
 impl<B: Backend> Store<B> {
     /// Why a store that a leader sent is not the one that its message announced, if it is not.
     pub(crate) fn differs_from(&self, Snapshot { mark, configuration }: &Snapshot) -> Option<String> {
-        let (applied, members) = (self.applied(), Configuration::of(&self.membership()));
-        if LogPosition::new(applied.index, applied.term) != *mark {
-            return Some(format!("the store ends at index {} of term {}, not at {mark}", applied.index, applied.term));
-        }
-        (members != *configuration).then(|| format!("its members are {members}, the snapshot's {configuration}"))
+        let members = Configuration::of(&self.membership());
+        let others = || format!("its members are {members}, the snapshot's {configuration}");
+        self.applied().differs_from(*mark).or_else(|| (members != *configuration).then(others))
     }
 }
