@@ -94,7 +94,7 @@ impl Config {
 }
 
 impl Limits {
-    /// etcd's bounds where it has them, ours where it has none.
+    /// etcd's bounds where it has them, but for smaller appends; ours where it has none.
     pub const DEFAULT: Self = Self {
         // A leader encodes a message in one go, and what it has for other members waits meanwhile.
         append_bytes_max: MIB / 16,

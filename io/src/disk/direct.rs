@@ -18,6 +18,7 @@ const APPEND_BYTES_MAX: usize = 256 << 10;
 const AHEAD_BYTES: usize = 128 << 10;
 /// What is small: larger appends would soon have used the zeros up, and so be written twice for little.
 const SMALL_BYTES_MAX: usize = 8 << 10;
+const _: () = assert!(BLOCK_BYTES + SMALL_BYTES_MAX <= AHEAD_BYTES && AHEAD_BYTES <= APPEND_BYTES_MAX);
 
 /// Whether a file is written so.
 #[derive(Debug, Default)]

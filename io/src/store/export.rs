@@ -35,7 +35,7 @@ impl Export {
                 self.writer.row(key, value);
                 rows += 1;
                 bytes += key.len() + value.len();
-                chunk.has_room(rows, bytes)
+                chunk.visit_after(rows, bytes)
             })?;
             if is_broken {
                 let cause = format!("the rows of table {} are out of order", bucket.name());

@@ -31,8 +31,8 @@ impl Chunk {
     /// Done in about a millisecond, its sync included: so long may a sync of the log have to wait for it.
     pub const USUAL: Self = Self { rows: 1_024, bytes: 256 << 10 };
 
-    /// Whether it takes more than so many rows and bytes.
-    pub(super) const fn has_room(self, rows: usize, bytes: usize) -> Visit {
+    /// Whether a scan goes on once the chunk has so many rows and bytes.
+    pub(super) const fn visit_after(self, rows: usize, bytes: usize) -> Visit {
         if rows < self.rows && bytes < self.bytes { Visit::More } else { Visit::Enough }
     }
 }
@@ -110,7 +110,7 @@ impl<B: Backend> OnlineCopy<B> {
                 bytes += key.len() + value.len();
                 let (key, value) = (Bytes::copy_from_slice(key), Some(Bytes::copy_from_slice(value)));
                 rows.push(RawRow { bucket, key, value });
-                chunk.has_room(rows.len(), bytes)
+                chunk.visit_after(rows.len(), bytes)
             };
             self.cursor.advance(|slice, visit| store.scan(slice, visit), visit).map_err(Failed::Store)?;
             if self.cursor.is_within_table() {

@@ -79,7 +79,7 @@ impl<R: Frozen> RowEncoder<R> {
             put_field(frame, key);
             put_field(frame, value);
             rows += 1;
-            chunk.has_room(rows, frame.len())
+            chunk.visit_after(rows, frame.len())
         })
     }
 }
