@@ -4,7 +4,7 @@
 //! to the binary.
 //!
 //! Reading order: [`flags`] and [`config`] (what was asked), [`context`] (what all services share), [`auth`] (who asks), [`certificate`] (who that is by TLS), [`tls`] (certificates and keys), [`status`] (the one table of errors), [`respond::reply`]
-//! (and [`respond::chunked_range`]), [`quota`], [`tenants`] (quotas by prefix), [`overload`] (who is refused in a flood), [`timeline`] (why a request is slow), [`watch`] (who watches what), [`grpc`] (the services), [`json`] (their messages for browsers and scripts), [`life`] (a member from its start to its end in order), [`corruption`] (members that hold different data), [`cluster::election`] and [`cluster::publish`] (what it does and tells after a start), [`maintenance::auto_compact`] and
+//! (and [`respond::chunked_reply`]), [`quota`], [`tenants`] (quotas by prefix), [`overload`] (who is refused in a flood), [`timeline`] (why a request is slow), [`watch`] (who watches what), [`grpc`] (the services), [`json`] (their messages for browsers and scripts), [`life`] (a member from its start to its end in order), [`corruption`] (members that hold different data), [`cluster::election`] and [`cluster::publish`] (what it does and tells after a start), [`maintenance::auto_compact`] and
 //! [`maintenance::first_defragment`] (maintenance that nobody asks for).
 
 pub mod auth;

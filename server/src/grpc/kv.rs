@@ -25,7 +25,7 @@ use super::stream_chunk::ChunkSize;
 use crate::auth::{Caller, Permit};
 use crate::context::{ServerContext, respond};
 use crate::quota::Cost;
-use crate::respond::chunked_range::{AcceptsChunks, Pieces};
+use crate::respond::chunked_reply::{AcceptsChunks, Pieces};
 use crate::respond::reply::{ReplyBuilder, key_value, range_response};
 use crate::status;
 use crate::timeline::Phase;

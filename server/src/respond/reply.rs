@@ -24,7 +24,7 @@ use tonic::{Response, Status};
 
 use crate::auth::Caller;
 use crate::context::ServerContext;
-use crate::respond::chunked_range::{LEAST_BYTES, Pieces};
+use crate::respond::chunked_reply::{LEAST_BYTES, Pieces};
 use crate::respond::reply_budget::{BudgetExhausted, ReplyPermit};
 use crate::status;
 use crate::timeline::Phase;

@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use axum::body::{Body, Bytes, HttpBody};
 use axum::http::{HeaderMap, HeaderValue, Response};
 use detcd_io::turn;
-use detcd_server::respond::chunked_range::ChunkedRange;
+use detcd_server::respond::chunked_reply::ChunkedReply;
 use http_body::Frame;
 
 /// After a longer piece others have their turn.
@@ -15,7 +15,7 @@ const SMALL_BYTES_MAX: usize = 4096;
 
 /// Sends the pieces that a response carries in place of its message.
 pub(crate) fn in_pieces(mut response: Response<Body>) -> Response<Body> {
-    let Some(pieces) = response.extensions_mut().remove::<ChunkedRange>() else { return response };
+    let Some(pieces) = response.extensions_mut().remove::<ChunkedReply>() else { return response };
     response.map(|_| body_of(std::iter::from_fn(move || pieces.next())))
 }
 
@@ -64,7 +64,7 @@ impl<I: Iterator<Item = Bytes> + Unpin> HttpBody for ChunkedBody<I> {
 mod tests {
     use detcd_proto::etcdserverpb::RangeResponse;
     use detcd_proto::mvccpb::KeyValue;
-    use detcd_server::respond::chunked_range::Pieces;
+    use detcd_server::respond::chunked_reply::Pieces;
     use http_body_util::BodyExt as _;
 
     use super::*;

@@ -12,7 +12,7 @@ use axum::http::{HeaderValue, Request, Response, Version};
 use detcd_proto::etcdserverpb::RangeStreamResponse;
 use detcd_proto::etcdserverpb::kv_server::Kv;
 use detcd_server::header;
-use detcd_server::respond::chunked_range::AcceptsChunks;
+use detcd_server::respond::chunked_reply::AcceptsChunks;
 use detcd_server::respond::reply_budget::SharedPermit;
 use http_body_util::BodyExt as _;
 use tokio_stream::wrappers::ReceiverStream;

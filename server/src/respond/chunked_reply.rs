@@ -17,13 +17,13 @@ const PIECE_BYTES: usize = 64 * 1024;
 /// Answers with fewer bytes of keys and values are encoded at once.
 pub const LEAST_BYTES: usize = 2 * PIECE_BYTES;
 
-/// In the extensions of a request: whoever sends its answer can send [`ChunkedRange`].
+/// In the extensions of a request: whoever sends its answer can send [`ChunkedReply`].
 #[derive(Clone, Copy, Debug)]
 pub struct AcceptsChunks;
 
 /// In the extensions of a response: what is to be sent in place of its message. It is taken once; clones share what is left.
 #[derive(Clone, Debug)]
-pub struct ChunkedRange(Arc<Mutex<VecDeque<Bytes>>>);
+pub struct ChunkedReply(Arc<Mutex<VecDeque<Bytes>>>);
 
 /// The first keys and values of an answer, encoded.
 #[derive(Debug, Default)]
@@ -59,7 +59,7 @@ impl Pieces {
     ///
     /// # Errors
     /// It is too long for any message.
-    pub fn finish(mut self, rest: &mut RangeResponse) -> Result<Option<ChunkedRange>, Status> {
+    pub fn finish(mut self, rest: &mut RangeResponse) -> Result<Option<ChunkedReply>, Status> {
         if self.encoded.is_empty() {
             return Ok(None);
         }
@@ -74,11 +74,11 @@ impl Pieces {
         first.put_u32(u32::try_from(bytes).map_err(too_long)?);
         first.extend(head);
         self.encoded.push_front(first.into());
-        Ok(Some(ChunkedRange(Arc::new(Mutex::new(self.encoded)))))
+        Ok(Some(ChunkedReply(Arc::new(Mutex::new(self.encoded)))))
     }
 }
 
-impl ChunkedRange {
+impl ChunkedReply {
     /// The next bytes of the message with its prefix.
     #[must_use]
     pub fn next(&self) -> Option<Bytes> {
