@@ -25,7 +25,7 @@ use super::stream_chunk::ChunkSize;
 use crate::auth::{Caller, Permit};
 use crate::context::{ServerContext, respond};
 use crate::quota::Cost;
-use crate::respond::chunked_reply::{AcceptsChunks, Pieces};
+use crate::respond::chunked_reply::AcceptsChunks;
 use crate::respond::reply::{ReplyBuilder, key_value, range_response};
 use crate::status;
 use crate::timeline::Phase;
@@ -63,16 +63,17 @@ impl<B: Backend> KvService<B> {
         &self,
         caller: &Caller,
         request: pb::DeleteRangeRequest,
+        chunks: Option<AcceptsChunks>,
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
         let checked = request::delete_range(request.clone());
         validate::delete_range(&checked).map_err(refuse)?;
         let (reply, _pin) = self.apply(caller, (Field::DeleteRange, &Command::DeleteRange(checked)), &request).await?;
         let Reply::DeleteRange(reply) = reply else { unreachable!("a delete is answered by one, not by {reply:?}") };
-        let mut replier = ReplyBuilder::new(&self.member);
+        let mut replier = ReplyBuilder::new(&self.member, chunks);
         let mut response = replier.delete_range(&reply).await?;
         caller.enter(Phase::Other);
         response.header = Some(self.member.header(reply.revision));
-        Ok(replier.respond(response))
+        replier.respond(response)
     }
 
     /// Runs a transaction for `caller`.
@@ -80,6 +81,7 @@ impl<B: Backend> KvService<B> {
         &self,
         caller: &Caller,
         request: pb::TxnRequest,
+        chunks: Option<AcceptsChunks>,
     ) -> Result<Response<pb::TxnResponse>, Status> {
         let checked = request::txn(request.clone());
         let cost = self.member.cost_of_txn(&checked);
@@ -103,11 +105,11 @@ impl<B: Backend> KvService<B> {
             self.member.recheck_quota(cost).await?;
             (reply, pin)
         };
-        let mut replier = ReplyBuilder::new(&self.member);
+        let mut replier = ReplyBuilder::new(&self.member, chunks);
         let mut response = replier.txn(&reply).await?;
         caller.enter(Phase::Other);
         response.header = Some(self.member.header(reply.revision));
-        Ok(replier.respond(response))
+        replier.respond(response)
     }
 
     /// Runs a transaction that writes nothing on this member's own state.
@@ -151,21 +153,15 @@ impl<B: Backend> Kv for KvService<B> {
         } else {
             self.member.check_metadata(&request)?
         };
-        let takes_pieces = request.extensions().get::<AcceptsChunks>().is_some();
+        let chunks = request.extensions().get().copied();
         let request = request::range(request.into_inner());
         validate::range(&request).map_err(refuse)?;
         self.member.admit(&caller, Action::Range(&request)).await?;
-        let mut pieces = Pieces::default();
-        let (reply, replier) = self.member.range(&caller, &request, takes_pieces.then_some(&mut pieces)).await?;
+        let (reply, replier) = self.member.range(&caller, &request, chunks).await?;
         let mut response = range_response(reply);
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         response.header = Some(self.member.header(revision));
-        let pieces = pieces.finish(&mut response)?;
-        let mut response = replier.respond(response);
-        if let Some(pieces) = pieces {
-            response.extensions_mut().insert(pieces);
-        }
-        Ok(response)
+        replier.respond(response)
     }
 
     type RangeStreamStream = ReceiverStream<Result<pb::RangeStreamResponse, Status>>;
@@ -203,7 +199,7 @@ impl<B: Backend> Kv for KvService<B> {
         let (reply, _pin) = self.apply(&caller, (Field::Put, &Command::Put(checked)), &request).await?;
         let Reply::Put(reply) = reply else { unreachable!("a put is answered by a put, not by {reply:?}") };
         self.member.recheck_quota(cost).await?;
-        let mut response = ReplyBuilder::new(&self.member).put(&reply)?;
+        let mut response = ReplyBuilder::new(&self.member, None).put(&reply)?;
         caller.enter(Phase::Other);
         response.header = Some(self.member.header(reply.revision));
         respond(response)
@@ -214,12 +210,14 @@ impl<B: Backend> Kv for KvService<B> {
         request: Request<pb::DeleteRangeRequest>,
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
-        self.delete_range_of(&caller, request.into_inner()).await
+        let chunks = request.extensions().get().copied();
+        self.delete_range_of(&caller, request.into_inner(), chunks).await
     }
 
     async fn txn(&self, request: Request<pb::TxnRequest>) -> Result<Response<pb::TxnResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
-        self.txn_of(&caller, request.into_inner()).await
+        let chunks = request.extensions().get().copied();
+        self.txn_of(&caller, request.into_inner(), chunks).await
     }
 
     async fn compact(

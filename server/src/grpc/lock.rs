@@ -38,7 +38,7 @@ impl<B: Backend> Lock for LockService<B> {
     async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<UnlockResponse>, Status> {
         let caller = self.owners.member.check_metadata(&request)?;
         let request = pb::DeleteRangeRequest { key: request.into_inner().key, ..pb::DeleteRangeRequest::default() };
-        let deleted = KvService::new(self.owners.member.clone()).delete_range_of(&caller, request).await;
+        let deleted = KvService::new(self.owners.member.clone()).delete_range_of(&caller, request, None).await;
         respond(UnlockResponse { header: deleted.map_err(passed_on)?.into_inner().header })
     }
 }

@@ -263,7 +263,7 @@ impl<B: Backend> Owners<B> {
     }
 
     async fn txn(&self, caller: &Caller, request: pb::TxnRequest) -> Result<pb::TxnResponse, Status> {
-        KvService::new(self.member.clone()).txn_of(caller, request).await.map(Response::into_inner)
+        KvService::new(self.member.clone()).txn_of(caller, request, None).await.map(Response::into_inner)
     }
 }
 

@@ -1,20 +1,23 @@
-//! A large answer to a range, encoded piece by piece as it is read.
+//! A large reply, encoded piece by piece as it is read: that of a range, of a delete with its previous keys, or of a transaction with those in it.
 //!
-//! Gathered and encoded at once, a million keys would keep a thread of the runtime from everybody else, and be in memory twice. Protobuf's fields follow each other: the pieces'
-//! bytes are the message's.
+//! Gathered and encoded at once, a million keys would keep a thread of the runtime from everybody else, and be in memory twice. Protobuf's fields follow each other, so only the lists of keys
+//! are encoded ahead, and the rest is put around them at the end. Invariant: the pieces' bytes are the message's.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use bytes::{BufMut as _, Bytes};
-use detcd_proto::etcdserverpb::RangeResponse;
+use bytes::Bytes;
+use detcd_proto::etcdserverpb::response_op::Response;
+use detcd_proto::etcdserverpb::{DeleteRangeResponse, RangeResponse, ResponseOp, TxnResponse};
 use detcd_proto::mvccpb::KeyValue;
-use prost::Message as _;
+use prost::Message;
 use tonic::Status;
 
-/// Keys and values of a piece: it ends with the first that reaches beyond.
+/// Of a piece: it ends with the first key and value that reach beyond.
 const PIECE_BYTES: usize = 64 * 1024;
-/// Answers with fewer bytes of keys and values are encoded at once.
+/// What is shorter joins the piece before it, and is no frame of its own.
+const SHORT_BYTES: usize = 1024;
+/// Replies with fewer bytes of keys and values are encoded at once.
 pub const LEAST_BYTES: usize = 2 * PIECE_BYTES;
 
 /// In the extensions of a request: whoever sends its answer can send [`ChunkedReply`].
@@ -23,121 +26,311 @@ pub struct AcceptsChunks;
 
 /// In the extensions of a response: what is to be sent in place of its message. It is taken once; clones share what is left.
 #[derive(Clone, Debug)]
-pub struct ChunkedReply(Arc<Mutex<VecDeque<Bytes>>>);
-
-/// The first keys and values of an answer, encoded.
-#[derive(Debug, Default)]
-pub struct Pieces {
-    encoded: VecDeque<Bytes>,
-    bytes: usize,
-}
-
-impl Pieces {
-    /// Adds the next keys and values.
-    pub fn extend(&mut self, kvs: impl IntoIterator<Item = KeyValue>) {
-        let (mut piece, mut bytes) = (RangeResponse::default(), 0);
-        for pair in kvs {
-            bytes += pair.key.len() + pair.value.len();
-            piece.kvs.push(pair);
-            if PIECE_BYTES <= bytes {
-                self.push(&std::mem::take(&mut piece));
-                bytes = 0;
-            }
-        }
-        self.push(&piece);
-    }
-
-    fn push(&mut self, piece: &RangeResponse) {
-        let encoded = piece.encode_to_vec();
-        self.bytes += encoded.len();
-        if !encoded.is_empty() {
-            self.encoded.push_back(encoded.into());
-        }
-    }
-
-    /// Takes over the rest of the answer, which is left empty. `None`: there are no pieces, and `rest` is all of it.
-    ///
-    /// # Errors
-    /// It is too long for any message.
-    pub fn finish(mut self, rest: &mut RangeResponse) -> Result<Option<ChunkedReply>, Status> {
-        if self.encoded.is_empty() {
-            return Ok(None);
-        }
-        let RangeResponse { header, kvs, more, count } = std::mem::take(rest);
-        self.extend(kvs);
-        self.push(&RangeResponse { more, count, ..RangeResponse::default() });
-        let head = RangeResponse { header, ..RangeResponse::default() }.encode_to_vec();
-        let bytes = head.len() + self.bytes;
-        let too_long = |_| Status::resource_exhausted(format!("grpc: message too large ({bytes} bytes)"));
-        // One byte says that nothing is compressed.
-        let mut first = vec![0];
-        first.put_u32(u32::try_from(bytes).map_err(too_long)?);
-        first.extend(head);
-        self.encoded.push_front(first.into());
-        Ok(Some(ChunkedReply(Arc::new(Mutex::new(self.encoded)))))
-    }
-}
+pub struct ChunkedReply(Arc<Mutex<VecDeque<Vec<u8>>>>);
 
 impl ChunkedReply {
     /// The next bytes of the message with its prefix.
     #[must_use]
     pub fn next(&self) -> Option<Bytes> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).pop_front()
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).pop_front().map(Bytes::from)
     }
+}
+
+/// A list of keys and values in a reply, as the number of its field.
+#[derive(Clone, Copy, Debug)]
+pub enum List {
+    /// What a range found.
+    Found = 2,
+    /// What a delete took.
+    Deleted = 3,
+}
+
+/// The beginnings of a reply's lists, encoded.
+#[derive(Debug, Default)]
+pub struct EncodedLists {
+    /// Each with the number of lists before it.
+    lists: VecDeque<(usize, Pieces)>,
+    ended: usize,
+}
+
+impl EncodedLists {
+    /// Adds the next keys and values of the list under way.
+    pub fn extend(&mut self, list: List, kvs: &[KeyValue]) {
+        match self.lists.back_mut() {
+            Some((number, pieces)) if *number == self.ended => pieces.add_kvs(list, kvs),
+            _ => self.lists.push_back((self.ended, Pieces::default().with_kvs(list, kvs))),
+        }
+    }
+
+    /// Goes on to the next list. Every range and every delete has one, however short.
+    pub const fn end_list(&mut self) {
+        self.ended += 1;
+    }
+
+    /// Takes over the rest of the reply, which is left empty. `None`: nothing was encoded, and `rest` is all of it.
+    ///
+    /// # Errors
+    /// It is too long for any message.
+    pub fn finish(mut self, rest: &mut impl HasLists) -> Result<Option<ChunkedReply>, Status> {
+        if self.lists.is_empty() {
+            return Ok(None);
+        }
+        self.ended = 0;
+        let message = std::mem::take(rest).into_pieces(&mut self);
+        assert!(self.lists.is_empty(), "every list has its place in the reply");
+        let too_long = |_| Status::resource_exhausted(format!("grpc: message too large ({} bytes)", message.bytes));
+        let length = u32::try_from(message.bytes).map_err(too_long)?;
+        // One byte says that nothing is compressed.
+        let whole = Pieces::from([&[0][..], &length.to_be_bytes()].concat()).then(message);
+        Ok(Some(ChunkedReply(Arc::new(Mutex::new(whole.encoded)))))
+    }
+
+    /// All of the next list, which ends with `rest`.
+    fn take(&mut self, list: List, rest: &[KeyValue]) -> Pieces {
+        let begun = self.lists.pop_front_if(|(number, _)| *number == self.ended);
+        self.end_list();
+        begun.map(|(_, pieces)| pieces).unwrap_or_default().with_kvs(list, rest)
+    }
+}
+
+/// A reply with lists of keys and values in it.
+pub trait HasLists: Default {
+    /// Its bytes, with the next ones of `lists` at the beginnings of its own.
+    fn into_pieces(self, lists: &mut EncodedLists) -> Pieces;
+}
+
+impl HasLists for RangeResponse {
+    fn into_pieces(self, lists: &mut EncodedLists) -> Pieces {
+        let Self { header, kvs, more, count } = self;
+        let (head, tail) = (Self { header, ..Self::default() }, Self { more, count, ..Self::default() });
+        Pieces::of(&head).then(lists.take(List::Found, &kvs)).then(Pieces::of(&tail))
+    }
+}
+
+impl HasLists for DeleteRangeResponse {
+    fn into_pieces(mut self, lists: &mut EncodedLists) -> Pieces {
+        let kvs = std::mem::take(&mut self.prev_kvs);
+        Pieces::of(&self).then(lists.take(List::Deleted, &kvs))
+    }
+}
+
+impl HasLists for TxnResponse {
+    fn into_pieces(mut self, lists: &mut EncodedLists) -> Pieces {
+        const RESPONSES: u8 = 3;
+        let responses = std::mem::take(&mut self.responses);
+        responses.into_iter().fold(Pieces::of(&self), |all, op| all.then(op.into_pieces(lists).in_field(RESPONSES)))
+    }
+}
+
+impl HasLists for ResponseOp {
+    fn into_pieces(self, lists: &mut EncodedLists) -> Pieces {
+        const RANGE: u8 = 1;
+        const DELETE_RANGE: u8 = 3;
+        const TXN: u8 = 4;
+        match self.response {
+            Some(Response::ResponseRange(range)) => range.into_pieces(lists).in_field(RANGE),
+            Some(Response::ResponseDeleteRange(delete)) => delete.into_pieces(lists).in_field(DELETE_RANGE),
+            Some(Response::ResponseTxn(txn)) => txn.into_pieces(lists).in_field(TXN),
+            Some(Response::ResponsePut(_)) | None => Pieces::of(&self),
+        }
+    }
+}
+
+/// Bytes of a message that follow each other.
+#[derive(Debug, Default)]
+pub struct Pieces {
+    encoded: VecDeque<Vec<u8>>,
+    bytes: usize,
+}
+
+impl From<Vec<u8>> for Pieces {
+    fn from(piece: Vec<u8>) -> Self {
+        let mut pieces = Self::default();
+        pieces.push(piece);
+        pieces
+    }
+}
+
+impl Pieces {
+    fn of(message: &impl Message) -> Self {
+        message.encode_to_vec().into()
+    }
+
+    fn then(mut self, later: Self) -> Self {
+        later.encoded.into_iter().for_each(|piece| self.push(piece));
+        self
+    }
+
+    /// The same as a field of a message around it.
+    fn in_field(self, number: u8) -> Self {
+        let mut head = vec![field_key(number)];
+        prost::encode_length_delimiter(self.bytes, &mut head).expect("a vector grows");
+        Self::from(head).then(self)
+    }
+
+    fn with_kvs(mut self, list: List, kvs: &[KeyValue]) -> Self {
+        self.add_kvs(list, kvs);
+        self
+    }
+
+    fn add_kvs(&mut self, list: List, mut kvs: &[KeyValue]) {
+        while !kvs.is_empty() {
+            let (mut count, mut bytes) = (0, 0);
+            while count < kvs.len() && bytes < PIECE_BYTES {
+                let length = kvs[count].encoded_len();
+                (count, bytes) = (count + 1, bytes + 1 + prost::length_delimiter_len(length) + length);
+            }
+            let mut piece = Vec::with_capacity(bytes);
+            for kv in &kvs[..count] {
+                piece.push(field_key(list as u8));
+                kv.encode_length_delimited(&mut piece).expect("a vector grows");
+            }
+            self.push(piece);
+            kvs = &kvs[count..];
+        }
+    }
+
+    fn push(&mut self, piece: Vec<u8>) {
+        self.bytes += piece.len();
+        match self.encoded.back_mut() {
+            _ if piece.is_empty() => {}
+            Some(last) if piece.len() < SHORT_BYTES && last.len() < PIECE_BYTES => last.extend(piece),
+            _ => self.encoded.push_back(piece),
+        }
+    }
+}
+
+/// What stands before a field that has a length, and a number below 16.
+const fn field_key(number: u8) -> u8 {
+    (number << 3) | 2
 }
 
 #[cfg(test)]
 mod tests {
-    use detcd_proto::etcdserverpb::ResponseHeader;
+    use std::fmt::Debug;
+
+    use detcd_proto::etcdserverpb::{PutResponse, ResponseHeader};
     use proptest::collection::vec;
     use proptest::prelude::*;
 
     use super::*;
 
-    /// One byte that says that nothing is compressed, and four for the length.
-    const PREFIX_BYTES: usize = 5;
+    const VALUE_BYTES_MAX: usize = 2 * PIECE_BYTES;
 
-    fn pairs() -> impl Strategy<Value = Vec<KeyValue>> {
-        let sizes = prop_oneof![0..2_000_usize, Just(PIECE_BYTES), 0..3 * PIECE_BYTES];
-        let pair = (sizes, any::<i64>(), 0..3_i64).prop_map(|(size, revision, lease)| KeyValue {
+    fn kvs() -> impl Strategy<Value = Vec<KeyValue>> {
+        let sizes = prop_oneof![8 => 0..2_000_usize, 1 => Just(PIECE_BYTES), 1 => 0..VALUE_BYTES_MAX];
+        let kv = (sizes, any::<i64>(), 0..3_i64).prop_map(|(size, revision, lease)| KeyValue {
             key: Bytes::from(size.to_string()),
             value: Bytes::from(vec![b'v'; size]),
             create_revision: revision,
             lease,
             ..KeyValue::default()
         });
-        vec(pair, 0..40)
+        vec(kv, 0..12)
     }
 
-    #[test]
-    fn what_no_message_can_hold_is_refused() {
-        let pieces = Pieces { encoded: [Bytes::from("as if")].into(), bytes: 1 << 32 };
-        let refused = pieces.finish(&mut RangeResponse::default()).unwrap_err();
-        assert_eq!(refused.code(), tonic::Code::ResourceExhausted);
+    fn header() -> impl Strategy<Value = Option<ResponseHeader>> {
+        any::<i64>().prop_map(|revision| Some(ResponseHeader { revision, ..ResponseHeader::default() }))
+    }
+
+    fn range() -> impl Strategy<Value = RangeResponse> {
+        let fields = (header(), kvs(), any::<bool>(), 0..9_i64);
+        fields.prop_map(|(header, kvs, more, count)| RangeResponse { header, kvs, more, count })
+    }
+
+    fn delete() -> impl Strategy<Value = DeleteRangeResponse> {
+        let fields = (header(), 0..9_i64, kvs());
+        fields.prop_map(|(header, deleted, prev_kvs)| DeleteRangeResponse { header, deleted, prev_kvs })
+    }
+
+    fn txn_of(op: impl Strategy<Value = Option<Response>>) -> impl Strategy<Value = TxnResponse> {
+        let fields = (header(), any::<bool>(), vec(op.prop_map(|response| ResponseOp { response }), 0..4));
+        fields.prop_map(|(header, succeeded, responses)| TxnResponse { header, succeeded, responses })
+    }
+
+    fn txn() -> impl Strategy<Value = TxnResponse> {
+        let simple = prop_oneof![
+            range().prop_map(|range| Some(Response::ResponseRange(range))),
+            delete().prop_map(|delete| Some(Response::ResponseDeleteRange(delete))),
+            header().prop_map(|header| Some(Response::ResponsePut(PutResponse { header, prev_kv: None }))),
+            Just(None),
+        ];
+        txn_of(simple.prop_recursive(2, 8, 3, |op| txn_of(op).prop_map(|txn| Some(Response::ResponseTxn(txn)))))
+    }
+
+    /// Encodes ahead as many of `kvs` as the next two of `counts` say.
+    fn begin(list: List, kvs: &mut Vec<KeyValue>, counts: &mut Vec<usize>, lists: &mut EncodedLists) {
+        for count in [counts.pop(), counts.pop()].into_iter().flatten().filter(|count| 0 < *count) {
+            lists.extend(list, &kvs.drain(..count.min(kvs.len())).collect::<Vec<_>>());
+        }
+        lists.end_list();
+    }
+
+    fn begin_all(txn: &mut TxnResponse, counts: &mut Vec<usize>, lists: &mut EncodedLists) {
+        for op in &mut txn.responses {
+            match &mut op.response {
+                Some(Response::ResponseRange(range)) => begin(List::Found, &mut range.kvs, counts, lists),
+                Some(Response::ResponseDeleteRange(taken)) => begin(List::Deleted, &mut taken.prev_kvs, counts, lists),
+                Some(Response::ResponseTxn(inner)) => begin_all(inner, counts, lists),
+                Some(Response::ResponsePut(_)) | None => {}
+            }
+        }
+    }
+
+    /// Whatever `encode_ahead` takes out of a reply, the client gets all of it. Answers in how many pieces.
+    fn check<T>(whole: &T, encode_ahead: impl FnOnce(&mut T, &mut EncodedLists)) -> usize
+    where
+        T: HasLists + Message + Clone + Debug + PartialEq,
+    {
+        let (mut rest, mut lists) = (whole.clone(), EncodedLists::default());
+        encode_ahead(&mut rest, &mut lists);
+        let Some(reply) = lists.finish(&mut rest).unwrap() else {
+            assert_eq!(&rest, whole);
+            return 0;
+        };
+        let pieces: Vec<_> = std::iter::from_fn(|| reply.next()).collect();
+        assert!(pieces.iter().all(|piece| (1..PIECE_BYTES + VALUE_BYTES_MAX + SHORT_BYTES).contains(&piece.len())));
+        let message = whole.encode_to_vec();
+        assert!(pieces.concat() == [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat());
+        pieces.len()
+    }
+
+    fn counts() -> impl Strategy<Value = Vec<usize>> {
+        vec(prop_oneof![Just(0), 0..9_usize], 0..20)
     }
 
     proptest! {
         #[test]
-        fn pieces_are_the_message(kvs in pairs(), early in 0..40_usize, revision: i64, more: bool, count in 0..9_i64) {
-            let header = Some(ResponseHeader { revision, ..ResponseHeader::default() });
-            let whole = RangeResponse { header, kvs, more, count };
-            let mut response = whole.clone();
-            let (mut pieces, early) = (Pieces::default(), early.min(whole.kvs.len()));
-            pieces.extend(response.kvs.drain(..early / 2));
-            pieces.extend(response.kvs.drain(..early - early / 2));
-            let Some(pieces) = pieces.finish(&mut response).unwrap() else {
-                prop_assert!(early == 0 && response == whole);
-                return Ok(());
-            };
-            let largest = whole.kvs.iter().map(KeyValue::encoded_len).max().unwrap_or(0);
-            let mut sent = Vec::new();
-            while let Some(piece) = pieces.next() {
-                prop_assert!(piece.len() <= 2 * PIECE_BYTES + largest);
-                sent.extend_from_slice(&piece);
-            }
-            let (prefix, message) = sent.split_at(PREFIX_BYTES);
-            prop_assert_eq!(prefix, [&[0][..], &(message.len() as u32).to_be_bytes()].concat());
-            prop_assert_eq!(message, whole.encode_to_vec());
+        fn pieces_are_a_range(whole in range(), mut counts in counts()) {
+            check(&whole, |rest, lists| begin(List::Found, &mut rest.kvs, &mut counts, lists));
         }
+
+        #[test]
+        fn pieces_are_a_delete(whole in delete(), mut counts in counts()) {
+            check(&whole, |rest, lists| begin(List::Deleted, &mut rest.prev_kvs, &mut counts, lists));
+        }
+
+        #[test]
+        fn pieces_are_a_transaction(whole in txn(), mut counts in counts()) {
+            check(&whole, |rest, lists| begin_all(rest, &mut counts, lists));
+        }
+    }
+
+    #[test]
+    fn short_answers_share_a_piece() {
+        let found = RangeResponse { kvs: vec![KeyValue::default()], count: 1, ..RangeResponse::default() };
+        let responses = vec![ResponseOp { response: Some(Response::ResponseRange(found)) }; 100];
+        let whole = TxnResponse { responses, ..TxnResponse::default() };
+        assert_eq!(check(&whole, |rest, lists| begin_all(rest, &mut vec![1; 200], lists)), 1);
+    }
+
+    #[test]
+    fn what_no_message_can_hold_is_refused() {
+        // Zeros that are never touched take no memory.
+        let pieces = Pieces::from(vec![0; 1 << 30]);
+        let pieces = (0..3).fold(pieces, |pieces, _| pieces.then(vec![0; 1 << 30].into()));
+        let lists = EncodedLists { lists: [(0, pieces)].into(), ended: 1 };
+        let refused = lists.finish(&mut RangeResponse::default()).unwrap_err();
+        assert_eq!(refused.code(), tonic::Code::ResourceExhausted);
     }
 }

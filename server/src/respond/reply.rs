@@ -24,10 +24,13 @@ use tonic::{Response, Status};
 
 use crate::auth::Caller;
 use crate::context::ServerContext;
-use crate::respond::chunked_reply::{LEAST_BYTES, Pieces};
+use crate::respond::chunked_reply::{AcceptsChunks, EncodedLists, HasLists, LEAST_BYTES, List};
 use crate::respond::reply_budget::{BudgetExhausted, ReplyPermit};
 use crate::status;
 use crate::timeline::Phase;
+
+/// Previous keys of a delete that are read in one turn: as many rows as a range reads.
+const DELETED_PER_TURN: usize = limits::READ_KEYS_PER_TURN / 8;
 
 /// A stored key and value as clients see it.
 #[must_use]
@@ -52,26 +55,35 @@ pub struct ReplyBuilder<'a, B> {
     view: ReadView<B>,
     held: ReplyPermit,
     held_bytes: usize,
+    chunks: Option<AcceptsChunks>,
+    lists: EncodedLists,
 }
 
 impl<'a, B: Backend> ReplyBuilder<'a, B> {
-    /// A replier over the present store.
+    /// A replier over the present store. With `chunks`, a large reply is whole only through [`Self::respond`].
     #[must_use]
-    pub fn new(member: &'a ServerContext<B>) -> Self {
-        Self { member, view: member.store().view(), held: member.reply_budget().enter(), held_bytes: 0 }
+    pub fn new(member: &'a ServerContext<B>, chunks: Option<AcceptsChunks>) -> Self {
+        let (view, held) = (member.store().view(), member.reply_budget().enter());
+        Self { member, view, held, held_bytes: 0, chunks, lists: EncodedLists::default() }
     }
 
     /// A response that keeps its room until its client has taken it.
-    #[must_use]
-    pub fn respond<T>(self, message: T) -> Response<T> {
+    ///
+    /// # Errors
+    /// It is too long for any message.
+    pub fn respond<T: HasLists>(self, mut message: T) -> Result<Response<T>, Status> {
+        let chunked = self.lists.finish(&mut message)?;
         let mut response = Response::new(message);
+        if let Some(chunked) = chunked {
+            response.extensions_mut().insert(chunked);
+        }
         if let Some(kept) = self.held.keep() {
             if mutated!(ReplyRoomKept) {
                 std::mem::forget(Arc::clone(&kept));
             }
             response.extensions_mut().insert(kept);
         }
-        response
+        Ok(response)
     }
 
     /// The view it reads through.
@@ -80,32 +92,32 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
         &self.view
     }
 
-    /// Runs a range to its end. If it is large and there are `pieces`, its results go there instead of into the reply.
-    ///
-    /// # Errors
-    /// The revision was compacted meanwhile, or the machine failed.
-    pub async fn range(&mut self, mut read: RangeRead, mut pieces: Option<&mut Pieces>) -> Result<RangeReply, Status> {
+    /// Runs a range to its end.
+    async fn range(&mut self, mut read: RangeRead) -> Result<RangeReply, Status> {
         add(&self.member.store().stats().ranges, 1);
         let before = self.held_bytes;
         loop {
             let progress = read.advance(&self.view, limits::READ_KEYS_PER_TURN);
             self.hold(before + read.held_bytes()).await?;
-            let large = pieces.as_deref_mut().filter(|_| LEAST_BYTES <= read.held_bytes());
             match progress.map_err(|fault| self.member.fail(fault))? {
                 Progress::Done(mut reply) => {
-                    if let Some(pieces) = large {
-                        pieces.extend(reply.kvs.drain(..).map(key_value));
-                    }
+                    self.encode_if_large(List::Found, || std::mem::take(&mut reply.kvs));
+                    self.lists.end_list();
                     return Ok(reply);
                 }
                 Progress::Rejected(why) => return Err(status::status(status::rejected(why))),
                 Progress::More => {
-                    if let Some(pieces) = large {
-                        pieces.extend(read.take_results().into_iter().map(key_value));
-                    }
+                    self.encode_if_large(List::Found, || read.take_results());
                     turn::end().await;
                 }
             }
+        }
+    }
+
+    /// Takes what was read out of the reply and encodes it, if the reply goes in pieces.
+    fn encode_if_large(&mut self, list: List, take: impl FnOnce() -> Vec<KeyValue>) {
+        if self.chunks.is_some() && LEAST_BYTES <= self.held_bytes {
+            self.lists.extend(list, &take().into_iter().map(key_value).collect::<Vec<_>>());
         }
     }
 
@@ -118,7 +130,7 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
     /// A range at its point, as part of a transaction: its header has only a revision.
     async fn range_at(&mut self, at: &RangeAt) -> Result<pb::RangeResponse, Status> {
         let read = RangeRead::new(&at.request, &at.point).map_err(|why| status::status(status::rejected(why)))?;
-        let mut response = range_response(self.range(read, None).await?);
+        let mut response = range_response(self.range(read).await?);
         let revision = response.header.take().map_or(0, |header| header.revision);
         response.header = revision_header(revision);
         Ok(response)
@@ -146,15 +158,20 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
     /// # Errors
     /// The machine failed.
     pub async fn delete_range(&mut self, reply: &DeleteRangeReply) -> Result<pb::DeleteRangeResponse, Status> {
-        let mut prev_kvs = Vec::with_capacity(reply.prev.len());
-        for (count, prev) in reply.prev.iter().enumerate() {
-            if count % limits::READ_KEYS_PER_TURN == limits::READ_KEYS_PER_TURN - 1 {
+        let mut kvs = Vec::new();
+        for (turns, deleted) in reply.prev.chunks(DELETED_PER_TURN).enumerate() {
+            if 0 < turns {
                 turn::end().await;
             }
-            let kv = self.prev(*prev)?;
-            self.hold(self.held_bytes + kv.key.len() + kv.value.len()).await?;
-            prev_kvs.push(key_value(kv));
+            for prev in deleted {
+                let kv = self.prev(*prev)?;
+                self.hold(self.held_bytes + kv.key.len() + kv.value.len()).await?;
+                kvs.push(kv);
+            }
+            self.encode_if_large(List::Deleted, || std::mem::take(&mut kvs));
         }
+        self.lists.end_list();
+        let prev_kvs = kvs.into_iter().map(key_value).collect();
         Ok(pb::DeleteRangeResponse { header: revision_header(reply.revision), deleted: reply.deleted, prev_kvs })
     }
 
@@ -184,7 +201,7 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
 }
 
 impl<B: Backend> ServerContext<B> {
-    /// Answers a range that was checked, and counts it. The replier holds the room of what it answers. `pieces` as in [`ReplyBuilder::range`].
+    /// Answers a range that was checked, and counts it. The replier holds the room of what it answers. `chunks` as in [`ReplyBuilder::new`].
     ///
     /// # Errors
     /// No leader in time, no right to these keys, a revision that is not there, or the machine failed.
@@ -192,10 +209,10 @@ impl<B: Backend> ServerContext<B> {
         &self,
         caller: &Caller,
         request: &RangeRequest,
-        pieces: Option<&mut Pieces>,
+        chunks: Option<AcceptsChunks>,
     ) -> Result<(RangeReply, ReplyBuilder<'_, B>), Status> {
         let asked = Instant::now();
-        let answered = self.range_uncounted(caller, request, pieces).await;
+        let answered = self.range_uncounted(caller, request, chunks).await;
         let took = asked.elapsed();
         self.counters().ranges.observe(answered.is_ok(), took);
         self.store().stats().slow.look_at(took, || slow::range(&request.key, &request.range_end));
@@ -214,20 +231,20 @@ impl<B: Backend> ServerContext<B> {
         &self,
         caller: &Caller,
         request: &RangeRequest,
-        pieces: Option<&mut Pieces>,
+        chunks: Option<AcceptsChunks>,
     ) -> Result<(RangeReply, ReplyBuilder<'_, B>), Status> {
         let _pin = self.until_readable(caller, request.serializable).await?;
         let permit = self.permit(caller, Action::Range(request)).await?;
         caller.enter(Phase::Store);
         let began = Instant::now();
-        let mut replier = ReplyBuilder::new(self);
+        let mut replier = ReplyBuilder::new(self, chunks);
         let mut point = ReadPoint::now(replier.view());
         if request.serializable && mutated!(SerializableBehind) {
             point.revision = point.compacted.max(point.revision - 1).max(1);
             point.at = Revision::end_of(point.revision);
         }
         let read = match RangeRead::new(request, &point) {
-            Ok(read) => replier.range(read, pieces).await,
+            Ok(read) => replier.range(read).await,
             Err(why) => Err(status::status(status::rejected(why))),
         };
         self.store().stats().range.observe(read.is_ok(), began.elapsed());

@@ -64,7 +64,7 @@ impl<I: Iterator<Item = Bytes> + Unpin> HttpBody for ChunkedBody<I> {
 mod tests {
     use detcd_proto::etcdserverpb::RangeResponse;
     use detcd_proto::mvccpb::KeyValue;
-    use detcd_server::respond::chunked_reply::Pieces;
+    use detcd_server::respond::chunked_reply::{EncodedLists, List};
     use http_body_util::BodyExt as _;
 
     use super::*;
@@ -72,9 +72,9 @@ mod tests {
     #[tokio::test]
     async fn a_body_is_the_pieces_and_then_the_status() {
         let pair = KeyValue { value: vec![b'v'; 50_000].into(), ..KeyValue::default() };
-        let mut pieces = Pieces::default();
-        pieces.extend(vec![pair; 9]);
-        let pieces = pieces.finish(&mut RangeResponse::default()).expect("it fits").expect("it has pieces");
+        let mut lists = EncodedLists::default();
+        lists.extend(List::Found, &vec![pair; 9]);
+        let pieces = lists.finish(&mut RangeResponse::default()).expect("it fits").expect("it has pieces");
         let mut response = Response::new(Body::from("what stands for it"));
         response.extensions_mut().insert(pieces);
         let mut body = in_pieces(response).into_body();

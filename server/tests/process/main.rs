@@ -13,6 +13,7 @@ mod foreign;
 mod formats;
 mod gateway;
 mod import;
+mod large_replies;
 mod lease;
 mod listeners;
 mod load;

@@ -1,0 +1,77 @@
+//! Replies of many megabytes: they leave in pieces.
+
+use detcd_proto::etcdserverpb as pb;
+use detcd_proto::etcdserverpb::kv_client::KvClient;
+use detcd_proto::etcdserverpb::request_op::Request;
+use detcd_proto::etcdserverpb::response_op::Response;
+use detcd_proto::mvccpb::KeyValue;
+use tonic::transport::Channel;
+
+use crate::member::Home;
+
+/// Puts so many keys under `prefix`, with values of so many bytes. Answers them as they are stored.
+async fn fill(client: &mut KvClient<Channel>, prefix: char, keys: usize, bytes: usize) -> Vec<KeyValue> {
+    let mut stored = Vec::new();
+    for number in 0..keys {
+        let (key, value) = (format!("{prefix}{number:03}").into(), vec![number as u8; bytes].into());
+        let kv = KeyValue { key, value, version: 1, ..KeyValue::default() };
+        let put = pb::PutRequest { key: kv.key.clone(), value: kv.value.clone(), ..Default::default() };
+        let revision = client.put(put).await.unwrap().into_inner().header.unwrap().revision;
+        stored.push(KeyValue { create_revision: revision, mod_revision: revision, ..kv });
+    }
+    stored
+}
+
+fn range(prefix: char) -> pb::RangeRequest {
+    pb::RangeRequest { key: prefix.to_string().into(), range_end: format!("{prefix}~").into(), ..Default::default() }
+}
+
+fn delete(prefix: char) -> pb::DeleteRangeRequest {
+    let pb::RangeRequest { key, range_end, .. } = range(prefix);
+    pb::DeleteRangeRequest { key, range_end, prev_kv: true }
+}
+
+fn txn(ops: impl IntoIterator<Item = Request>) -> pb::TxnRequest {
+    let success = ops.into_iter().map(|op| pb::RequestOp { request: Some(op) }).collect();
+    pb::TxnRequest { success, ..Default::default() }
+}
+
+/// The keys that each range and each delete answered, at whatever depth.
+fn lists(txn: pb::TxnResponse) -> Vec<Vec<KeyValue>> {
+    assert!(txn.succeeded);
+    let of_op = |op: pb::ResponseOp| match op.response.unwrap() {
+        Response::ResponseRange(range) => vec![range.kvs],
+        Response::ResponseDeleteRange(delete) => vec![delete.prev_kvs],
+        Response::ResponseTxn(inner) => lists(inner),
+        Response::ResponsePut(_) => Vec::new(),
+    };
+    txn.responses.into_iter().flat_map(of_op).collect()
+}
+
+#[tokio::test]
+async fn each_list_of_a_transaction_or_a_delete_has_its_own_keys() {
+    let directory = tempfile::tempdir().unwrap();
+    let (_member, mut client) = Home::new(directory.path()).start().await;
+    let mut stored = Vec::new();
+    for (prefix, keys) in [('a', 2), ('b', 1), ('c', 200), ('d', 200), ('e', 200)] {
+        stored.push(fill(&mut client, prefix, keys, 2_000).await);
+    }
+    let [a, b, c, d, e] = stored.try_into().unwrap();
+    let backwards = pb::RangeRequest { sort_order: pb::range_request::SortOrder::Descend.into(), ..range('c') };
+    let put = pb::PutRequest { key: "z".into(), ..Default::default() };
+    let inner = txn([Request::RequestRange(range('x')), Request::RequestDeleteRange(delete('d'))]);
+    let ops = [
+        Request::RequestRange(range('a')),
+        Request::RequestDeleteRange(delete('b')),
+        Request::RequestRange(backwards),
+        Request::RequestPut(put),
+        Request::RequestTxn(inner),
+        Request::RequestRange(range('a')),
+    ];
+    let answered = client.txn(txn(ops)).await.unwrap().into_inner();
+    assert_eq!(answered.header.unwrap().revision, e[199].mod_revision + 1);
+    assert!(lists(answered) == [a.clone(), b, c.into_iter().rev().collect(), Vec::new(), d, a]);
+
+    let deleted = client.delete_range(delete('e')).await.unwrap().into_inner();
+    assert!(deleted.deleted == 200 && deleted.prev_kvs == e);
+}
