@@ -190,9 +190,11 @@ fn a_row_takes_more_of_a_step_than_a_key_without_one() {
     };
     assert_eq!(steps(&RangeRequest { keys_only: true, ..range("key", "\0") }), 4);
     assert_eq!(steps(&range("key", "\0")), 400_usize.div_ceil(13));
-    // All keys are picked before they are sorted.
+    // All keys find their places, a few in each step, before the first is a result.
     let sorted = RangeRequest { sort_order: SortOrder::Descend, ..range("key", "\0") };
-    assert_eq!(steps(&sorted), 4 + 400_usize.div_ceil(13));
+    assert_eq!(steps(&sorted), 400 / 25 + 400_usize.div_ceil(13));
+    let by_value = RangeRequest { sort_target: SortTarget::Value, limit: 1, ..sorted };
+    assert_eq!(steps(&by_value), 400_usize.div_ceil(9));
 }
 
 #[test]

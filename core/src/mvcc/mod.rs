@@ -15,6 +15,7 @@ pub mod index;
 pub mod pending_writes;
 pub mod put;
 pub mod range;
+mod sort;
 pub mod stream;
 pub mod txn;
 pub mod validate;

@@ -1,23 +1,22 @@
 //! Reading a range with every option, in slices.
 //!
 //! The index picks the keys; rows are read only for results that remain, unless the order is by value. In the order of
-//! the keys each is a result as soon as it is picked; in another, with a limit, no more than twice as many candidates are held at once. etcd's rules that surprise: the count ignores limit and filters;
+//! the keys each is a result as soon as it is picked; in another it waits in its place (`sort`), and no more wait than the limit. etcd's rules that surprise: the count ignores limit and filters;
 //! "no order" with a target other than the key takes the first keys by key order and sorts only those; an answer of keys
 //! only, not ordered by value, comes from the index and therefore tells no lease.
 //!
 //! Invariant: all slices read at one point, and a compaction that removes rows from under it ends the read with
 //! `Compacted`.
 
-use alloc::collections::VecDeque;
 use alloc::vec::Vec;
-use core::cmp::Ordering;
 
 use bytes::Bytes;
 
 use super::key_range::{KeyRange, KeyRangeEnd};
+use super::sort::{Candidate, Sort, Sorted};
 use super::validate;
 use super::view::{KeyAt, KeyValue, ReadPoint, Scan, View};
-use crate::command::{RangeRequest, SortOrder, SortTarget};
+use crate::command::{RangeRequest, SortTarget};
 use crate::ids::{LeaseId, Revision};
 use crate::reply::Rejected;
 
@@ -54,8 +53,8 @@ pub struct RangeRead {
     options: Options,
     stage: Stage,
     after: Option<Bytes>,
-    /// Candidates that wait to be sorted, or to be read.
-    picked: VecDeque<Picked>,
+    /// Candidates that wait to be read.
+    picked: Sorted,
     /// How many keys passed the filters.
     matched: usize,
     count: i64,
@@ -72,12 +71,6 @@ struct Options {
     values: Values,
     /// Whether no order was asked for, so that a limit ends the picking.
     first_by_key: bool,
-}
-
-#[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
-struct Sort {
-    target: SortTarget,
-    order: SortOrder,
 }
 
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
@@ -108,14 +101,6 @@ enum Stage {
     Reading,
 }
 
-/// A candidate; value and lease only if the order needs them.
-#[derive(Clone, Debug, Eq, Hash, PartialEq)]
-struct Picked {
-    key: KeyAt,
-    value: Bytes,
-    lease: LeaseId,
-}
-
 /// The point that a request means, seen from `point`.
 pub(super) fn resolve(revision: i64, point: &ReadPoint) -> Result<Revision, Rejected> {
     if revision > point.revision {
@@ -138,7 +123,7 @@ impl RangeRead {
             options,
             stage: if request.count_only { Stage::Counting } else { Stage::Picking },
             after: None,
-            picked: VecDeque::new(),
+            picked: Sorted::default(),
             matched: 0,
             count: 0,
             kvs: Vec::new(),
@@ -171,7 +156,6 @@ impl RangeRead {
                 Stage::Picking => self.pick(view, &mut budget)?,
                 Stage::Counting => {
                     if self.count_rest(view, &mut budget) {
-                        self.arrange();
                         self.stage = Stage::Reading;
                     }
                 }
@@ -192,12 +176,11 @@ impl RangeRead {
                 let key = KeyAt { key: self.span.key.clone(), facts };
                 self.take(view, key, budget)?;
             }
-            self.arrange();
             self.stage = Stage::Reading;
             return Ok(());
         }
         let enough = self.options.picks_max();
-        let affordable = budget.div_ceil(if self.options.sort.is_none() { self.options.result_cost() } else { 1 });
+        let affordable = budget.div_ceil(self.options.pick_cost());
         let keys_max = enough.map_or(affordable, |enough| (enough - self.matched).min(affordable));
         let scan = Scan { span: &self.span, at: self.at, after: self.after.as_deref(), keys_max, visits_max: *budget };
         let chunk = view.keys(&scan);
@@ -207,7 +190,6 @@ impl RangeRead {
         }
         self.after = chunk.resume;
         if self.after.is_none() {
-            self.arrange();
             self.stage = Stage::Reading;
         } else if enough.is_some_and(|enough| enough <= self.matched) {
             self.stage = Stage::Counting;
@@ -226,31 +208,15 @@ impl RangeRead {
         if sort.is_none() && limit.is_some_and(|limit| limit < self.matched) {
             return Ok(()); // beyond the limit in the order of the keys
         }
-        let mut picked = Picked { key, value: Bytes::new(), lease: LeaseId(0) };
+        let mut picked = Candidate { key, value: Bytes::new(), lease: LeaseId(0) };
         if matches!(values, Values::Candidates | Values::CandidatesThenDropped) {
             let row = view.row(picked.key.facts.modified)?;
             (picked.value, picked.lease) = (row.value, row.lease);
         }
-        if sort.is_none() {
-            return self.add_result(view, picked, budget);
-        }
-        self.picked.push_back(picked);
-        if let (Some(limit), None) = (*limit, self.options.picks_max())
-            && self.picked.len() >= limit.saturating_mul(2).max(PICKED_BEFORE_PRUNING)
-        {
-            self.arrange();
-        }
+        let Some(sort) = *sort else { return self.add_result(view, picked, budget) };
+        *budget = budget.saturating_sub(self.options.pick_cost());
+        self.picked.add(sort, self.matched, picked, *limit);
         Ok(())
-    }
-
-    /// Sorts the candidates and drops those beyond the limit. Equal ones stay in key order.
-    fn arrange(&mut self) {
-        if let Some(sort) = self.options.sort {
-            self.picked.make_contiguous().sort_by(|left, right| sort.compare(left, right));
-        }
-        if let Some(limit) = self.options.limit {
-            self.picked.truncate(limit);
-        }
     }
 
     /// Counts one chunk of what is left of the span. Answers whether that was all.
@@ -272,7 +238,7 @@ impl RangeRead {
     /// Makes results of the sorted candidates.
     fn read<V: View>(&mut self, view: &V, budget: &mut usize) -> Result<(), V::Fault> {
         while *budget > 0
-            && let Some(picked) = self.picked.pop_front()
+            && let Some(picked) = self.picked.pop_first()
         {
             self.add_result(view, picked, budget)?;
         }
@@ -280,9 +246,9 @@ impl RangeRead {
     }
 
     /// Makes a result of a candidate, reading its row if need be.
-    fn add_result<V: View>(&mut self, view: &V, picked: Picked, budget: &mut usize) -> Result<(), V::Fault> {
+    fn add_result<V: View>(&mut self, view: &V, picked: Candidate, budget: &mut usize) -> Result<(), V::Fault> {
         *budget = budget.saturating_sub(self.options.result_cost());
-        let Picked { key: KeyAt { key, facts }, value, lease } = picked;
+        let Candidate { key: KeyAt { key, facts }, value, lease } = picked;
         let kv = match self.options.values {
             Values::Remaining => view.row(facts.modified)?,
             Values::Never | Values::Candidates | Values::CandidatesThenDropped => {
@@ -305,8 +271,8 @@ impl RangeRead {
 /// What reading a row takes of a step's budget, in entries of the index.
 const ROW_COST: usize = 8;
 
-/// With a limit and an order, candidates are pruned when twice the limit are held, but never fewer than this.
-const PICKED_BEFORE_PRUNING: usize = 1024;
+/// What it takes to find a candidate's place among the others.
+const SORT_COST: usize = 4;
 
 impl Options {
     fn of(request: &RangeRequest) -> Self {
@@ -329,6 +295,15 @@ impl Options {
         Self { limit, sort: Sort::of(sort_target, sort_order), filters, values, first_by_key }
     }
 
+    /// What a key that is picked takes of a step's budget.
+    fn pick_cost(&self) -> usize {
+        match (self.sort, self.values) {
+            (None, _) => self.result_cost(),
+            (Some(_), Values::Candidates | Values::CandidatesThenDropped) => SORT_COST + ROW_COST,
+            (Some(_), Values::Never | Values::Remaining) => SORT_COST,
+        }
+    }
+
     /// What a result takes of a step's budget.
     fn result_cost(&self) -> usize {
         if self.values == Values::Remaining { ROW_COST } else { 1 }
@@ -337,28 +312,6 @@ impl Options {
     /// After how many candidates the picking ends: one more than the limit, to sort among, if the order does not matter.
     fn picks_max(&self) -> Option<usize> {
         if self.first_by_key { self.limit.map(|limit| limit.saturating_add(1)) } else { None }
-    }
-}
-
-impl Sort {
-    fn of(target: SortTarget, order: SortOrder) -> Option<Self> {
-        match (target, order) {
-            (SortTarget::Key, SortOrder::None | SortOrder::Ascend) => None,
-            // Without an order, any other target is ascending.
-            (target, order) => Some(Self { target, order }),
-        }
-    }
-
-    fn compare(self, left: &Picked, right: &Picked) -> Ordering {
-        let ordering = match self.target {
-            SortTarget::Key => left.key.key.cmp(&right.key.key),
-            SortTarget::Version => left.key.facts.version.cmp(&right.key.facts.version),
-            SortTarget::Create => left.key.facts.created.cmp(&right.key.facts.created),
-            SortTarget::Mod => left.key.facts.modified.main.cmp(&right.key.facts.modified.main),
-            SortTarget::Value => left.value.cmp(&right.value),
-            SortTarget::Unknown(_) => Ordering::Equal, // refused before
-        };
-        if self.order == SortOrder::Descend { ordering.reverse() } else { ordering }
     }
 }
 
