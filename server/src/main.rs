@@ -29,6 +29,7 @@ use crate::process::run::run;
 use crate::process::signals::Told;
 
 fn main() -> ExitCode {
+    process::allocator::delay_giving_back();
     let told = match Told::listen(end_by) {
         Ok(told) => told,
         Err(error) => {

@@ -104,6 +104,7 @@ struct Shared<'a> {
 /// Runs a member until a signal or a failure ends it.
 pub(crate) fn run(config: &Config, told: &Told, info: &ProcessInfo) -> Result<Ended<c_int>, Failure> {
     allocator::refuse_huge_pages();
+    allocator::keep_giving_back().map_err(Failure::Process)?;
     descriptors::raise_limit();
     times::configure(config.raft.timeouts);
     let manager = &ServiceManager::find().map_err(Failure::Process)?;

@@ -1,4 +1,6 @@
-//! Replies of many megabytes: they leave in pieces.
+//! Replies of many megabytes: they leave in pieces, and their memory goes back to the system.
+
+use std::time::Duration;
 
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::etcdserverpb::kv_client::KvClient;
@@ -74,4 +76,24 @@ async fn each_list_of_a_transaction_or_a_delete_has_its_own_keys() {
 
     let deleted = client.delete_range(delete('e')).await.unwrap().into_inner();
     assert!(deleted.deleted == 200 && deleted.prev_kvs == e);
+}
+
+#[tokio::test]
+async fn an_idle_member_gives_back_the_memory_of_a_reply() {
+    const REPLY_KIB: u64 = 100_000;
+    let directory = tempfile::tempdir().unwrap();
+    let (member, mut client) = Home::new(directory.path()).start().await;
+    fill(&mut client, 'a', 20, 50 << 10).await;
+    let hundred_times = txn(vec![Request::RequestRange(range('a')); 100]);
+    client.max_decoding_message_size(usize::MAX).txn(hundred_times).await.unwrap();
+    let kib = |name: &str| -> u64 {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", member.id())).unwrap();
+        status.split_whitespace().skip_while(|word| *word != name).nth(1).unwrap().parse().unwrap()
+    };
+    let given_back = async {
+        while kib("VmHWM:") < kib("VmRSS:") + REPLY_KIB / 2 {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), given_back).await.expect("half of it comes back");
 }
