@@ -40,6 +40,8 @@ pub const CATCH_UP_ENTRIES: u64 = 5_000;
 pub const SHIPPING_ENTRIES_MAX: u64 = 500_000;
 /// Entries beyond those kept that gather until the engine forgets them, however many are kept.
 pub const TRIM_ENTRIES_MOST: u64 = CATCH_UP_ENTRIES;
+/// Entries that are forgotten after one batch was applied, which has far fewer. Beyond it: the others go after the next batches.
+pub const TRIM_STEP_MAX: u64 = 2 * TRIM_ENTRIES_MOST;
 /// Bytes of replies that are being prepared or that their clients have not taken yet, all clients together. Beyond it requests wait, then get `too many requests`.
 pub const REPLY_BYTES_MAX: usize = 512 << 20;
 /// Simple tokens that are known. Beyond it: the half goes that was not used for longest, and its clients ask for new ones.

@@ -14,6 +14,7 @@ mod pending_requests;
 mod quiet;
 mod snapshots;
 mod timers;
+mod trim;
 mod wait;
 
 use std::sync::Arc;
@@ -527,8 +528,7 @@ impl<B: Backend> Driver<B> {
         if self.is_shipping() {
             kept = kept.max(limits::SHIPPING_ENTRIES_MAX);
         }
-        let upto = Index(applied.0.saturating_sub(kept));
-        if self.durable.trimmed.plus(kept.clamp(1, limits::TRIM_ENTRIES_MOST)) <= upto {
+        if let Some(upto) = trim::next(self.durable.trimmed, applied, kept) {
             self.durable.trimmed = upto;
             self.step(Input::Trimmed { upto });
         }
