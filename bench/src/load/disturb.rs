@@ -8,8 +8,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use detcd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use detcd_proto::etcdserverpb::request_op::Request;
 use detcd_proto::etcdserverpb::{
-    AuthenticateRequest, CompactionRequest, DefragmentRequest, RangeRequest, SnapshotRequest, SnapshotResponse,
+    AuthenticateRequest, CompactionRequest, DefragmentRequest, RangeRequest, RequestOp, SnapshotRequest,
+    SnapshotResponse, TxnRequest,
 };
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 use prost::{DecodeError, Message};
@@ -28,6 +31,7 @@ use super::users::{AUTHENTICATE, USER};
 use super::watchers::{WATCH, create, next};
 
 const COMPACT: &str = "/etcdserverpb.KV/Compact";
+const TXN: &str = "/etcdserverpb.KV/Txn";
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const DEFRAGMENT: &str = "/etcdserverpb.Maintenance/Defragment";
 const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
@@ -73,6 +77,8 @@ pub enum Disturbance {
     WholeRange {
         /// What their values have.
         bytes_least: u64,
+        /// Whether they are sorted by their last change, inside a transaction.
+        is_sorted_in_txn: bool,
     },
     /// A [tenant](super::tenants) at full speed.
     NoisyTenant {
@@ -199,19 +205,8 @@ async fn once(caller: &mut Caller, disturbance: Disturbance) -> Result<(), LoadE
                 }
             }
         }
-        Disturbance::WholeRange { bytes_least } => {
-            let mut call = caller.open(RANGE).await?;
-            call.send(&RangeRequest {
-                key: KEY_PREFIX.into(),
-                range_end: KEY_PREFIX_END.into(),
-                ..RangeRequest::default()
-            })?;
-            call.close()?;
-            match call.pass_over().await? {
-                (_, Some(refusal)) => Err(refused(refusal)),
-                (bytes, None) if bytes < bytes_least => Err(LoadError::Ended(format!("a range after {bytes} bytes"))),
-                (_, None) => Ok(()),
-            }
+        Disturbance::WholeRange { bytes_least, is_sorted_in_txn } => {
+            read_all(caller, bytes_least, is_sorted_in_txn).await
         }
         Disturbance::LargeRange { keys } => {
             let (key, range_end) = (KEY_PREFIX.into(), KEY_PREFIX_END.into());
@@ -223,6 +218,26 @@ async fn once(caller: &mut Caller, disturbance: Disturbance) -> Result<(), LoadE
         Disturbance::StuckWatchers { .. } | Disturbance::WrongPasswords { .. } | Disturbance::NoisyTenant { .. } => {
             unreachable!("they are no single requests")
         }
+    }
+}
+
+async fn read_all(caller: &mut Caller, bytes_least: u64, is_sorted_in_txn: bool) -> Result<(), LoadError> {
+    let mut range =
+        RangeRequest { key: KEY_PREFIX.into(), range_end: KEY_PREFIX_END.into(), ..RangeRequest::default() };
+    let mut call = caller.open(if is_sorted_in_txn { TXN } else { RANGE }).await?;
+    if is_sorted_in_txn {
+        range.set_sort_target(SortTarget::Mod);
+        range.set_sort_order(SortOrder::Descend);
+        let success = vec![RequestOp { request: Some(Request::RequestRange(range)) }];
+        call.send(&TxnRequest { success, ..TxnRequest::default() })?;
+    } else {
+        call.send(&range)?;
+    }
+    call.close()?;
+    match call.pass_over().await? {
+        (_, Some(refusal)) => Err(refused(refusal)),
+        (bytes, None) if bytes < bytes_least => Err(LoadError::Ended(format!("a range after {bytes} bytes"))),
+        (_, None) => Ok(()),
     }
 }
 

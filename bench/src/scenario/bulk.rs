@@ -119,7 +119,10 @@ impl ScenarioRunner<'_> {
             }
             Background::WrongPasswords => Disturbance::WrongPasswords { per_second: guesses(&self.scale) },
             Background::NoisyTenant => Disturbance::NoisyTenant { clients: self.scale.clients },
-            Background::WholeRange => Disturbance::WholeRange { bytes_least: keys * contents.value_bytes() as u64 },
+            Background::WholeRange | Background::SortedRange => Disturbance::WholeRange {
+                bytes_least: keys * contents.value_bytes() as u64,
+                is_sorted_in_txn: trouble == Background::SortedRange,
+            },
             Background::LargeRange => {
                 let large = LARGE_RANGE_BYTES / contents.value_bytes() as u64;
                 Disturbance::LargeRange { keys: i64::try_from(large.min(keys)).unwrap_or(i64::MAX) }
@@ -138,7 +141,7 @@ impl Background {
     const fn contents(self) -> Contents {
         match self {
             Self::HotCompaction => Contents::Hot,
-            Self::WholeRange => Contents::Keys,
+            Self::WholeRange | Self::SortedRange => Contents::Keys,
             _ => Contents::History,
         }
     }

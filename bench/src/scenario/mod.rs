@@ -103,6 +103,8 @@ pub enum Background {
     LargeRange,
     /// One range over all keys of a large store.
     WholeRange,
+    /// The same, sorted and inside a transaction.
+    SortedRange,
     /// Somebody who guesses passwords.
     WrongPasswords,
     /// One tenant at full speed beside nine quiet ones.
@@ -248,7 +250,7 @@ const CLUSTER_CATCH_UP: &[Metric] = &[
 
 impl Scenario {
     /// All of them, in the order of the page.
-    pub const ALL: [Self; 32] = [
+    pub const ALL: [Self; 33] = [
         Self::FanoutPrefix,
         Self::FanoutKeys,
         Self::WatchLatency,
@@ -273,6 +275,7 @@ impl Scenario {
         Self::Disturbed(Background::LateWatcher),
         Self::Disturbed(Background::LargeRange),
         Self::Disturbed(Background::WholeRange),
+        Self::Disturbed(Background::SortedRange),
         Self::Disturbed(Background::WrongPasswords),
         Self::Disturbed(Background::NoisyTenant),
         Self::Cluster(ClusterScenario::PutOne),
@@ -310,6 +313,7 @@ impl Scenario {
             Self::Disturbed(Background::LateWatcher) => "disturbed by late watcher",
             Self::Disturbed(Background::LargeRange) => "disturbed by large range",
             Self::Disturbed(Background::WholeRange) => "disturbed by whole range",
+            Self::Disturbed(Background::SortedRange) => "disturbed by sorted range",
             Self::Disturbed(Background::WrongPasswords) => "disturbed by wrong passwords",
             Self::Disturbed(Background::NoisyTenant) => "disturbed by noisy tenant",
             Self::Cluster(ClusterScenario::PutOne) => "cluster put one",

@@ -158,7 +158,7 @@ fn about_crowd(crowd: Crowd, scale: &Scale) -> String {
 fn made_of(trouble: Background) -> &'static str {
     match trouble {
         Background::HotCompaction => "a thousand of each key, with values of 256 bytes",
-        Background::WholeRange => "one of each key, with values of 256 bytes",
+        Background::WholeRange | Background::SortedRange => "one of each key, with values of 256 bytes",
         _ => "two of each key, with values of 1 KiB",
     }
 }
@@ -175,6 +175,9 @@ fn disturbing(trouble: Background, scale: &Scale) -> String {
         Background::LateWatcher => "a watcher of all keys starts half of the revisions ago".to_owned(),
         Background::LargeRange => "10 MB are read by one range every second".to_owned(),
         Background::WholeRange => "all keys are read once, by one range".to_owned(),
+        Background::SortedRange => {
+            "all keys are read once, the last changed first, by a range inside a transaction".to_owned()
+        }
         Background::NoisyTenant => format!(
             "{} more clients put as fast as they can, under a prefix with a quota of {NOISY_RATE} requests a second; the others use nine prefixes with quotas (etcd has none)",
             scale.clients
