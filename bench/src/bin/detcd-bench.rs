@@ -18,6 +18,7 @@ use detcd_bench::stop::until_signalled;
 use detcd_bench::table::machine::Machine;
 use detcd_bench::table::measure::{Cell, Options, measure};
 use detcd_bench::table::page::{Setting, page};
+use detcd_bench::table::pauses::Pauses;
 use detcd_bench::table::rows::{Row, Size};
 use detcd_bench::table::server::{Kind, version};
 
@@ -128,8 +129,12 @@ fn setting(options: &Options) -> io::Result<Setting> {
     for (kind, program) in &options.programs {
         versions.push((*kind, version_of(program)?));
     }
+    let machine = Machine::here();
+    let pauses = Pauses::measure(machine.cores, &options.directory, options.warm_up * 3)
+        .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", options.directory.display())))?;
     Ok(Setting {
-        machine: Machine::here(),
+        machine,
+        pauses,
         versions,
         rounds: options.rounds,
         measured: options.measured,

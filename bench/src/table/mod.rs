@@ -9,6 +9,7 @@ pub mod machine;
 pub mod measure;
 pub mod node_config;
 pub mod page;
+pub mod pauses;
 pub mod rows;
 pub mod server;
 pub mod stats;

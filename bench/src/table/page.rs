@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::table::machine::Machine;
 use crate::table::measure::{Measured, VALUE_BYTES};
 use crate::table::node_config::COMMON_FLAGS;
+use crate::table::pauses::Pauses;
 use crate::table::rows::{Bar, Bound, Figure, bars};
 use crate::table::server::Kind;
 use crate::table::stats::Spread;
@@ -14,6 +15,8 @@ use crate::table::stats::Spread;
 pub struct Setting {
     /// On which machine.
     pub machine: Machine,
+    /// How that stands still under load.
+    pub pauses: Pauses,
     /// The servers and what they say about their version.
     pub versions: Vec<(Kind, String)>,
     /// How often.
@@ -68,7 +71,7 @@ pub fn page(setting: &Setting, table: &[Measured], more: Vec<String>) -> String 
 }
 
 fn introduction(setting: &Setting) -> Vec<String> {
-    let Setting { machine, rounds, measured, keys, connections_max, .. } = setting;
+    let Setting { machine, pauses, rounds, measured, keys, connections_max, .. } = setting;
     let mut lines = vec![
         "# Benchmarks".to_owned(),
         String::new(),
@@ -91,6 +94,11 @@ fn introduction(setting: &Setting) -> Vec<String> {
         format!("- {} cores, {}", machine.cores, machine.processor),
         format!("- {} MiB of memory", machine.memory_mib),
         format!("- Linux {}", machine.kernel),
+        format!(
+            "- with all cores busy and three files being synced, it stands still {:.1} times a second, for {:.1} ms in the median",
+            pauses.per_second,
+            pauses.median.as_secs_f64() * 1e3,
+        ),
     ];
     lines.extend(setting.versions.iter().map(|(kind, version)| format!("- {kind}: {version}")));
     lines.push(String::new());
@@ -221,6 +229,7 @@ mod tests {
     fn setting() -> Setting {
         Setting {
             machine: Machine { cores: 2, processor: "P".to_owned(), memory_mib: 2048, kernel: "6.1".to_owned() },
+            pauses: Pauses::default(),
             versions: vec![(Kind::Etcd, "etcd Version: 3.7.3".to_owned())],
             rounds: 1,
             measured: Duration::from_secs(5),
