@@ -2,6 +2,7 @@
 
 use detcd_core::command::{Command, Op, PutRequest, RangeRequest, SortOrder, SortTarget, TxnRequest};
 use detcd_core::ids::LeaseId;
+use detcd_core::mvcc::range::STEP_BYTES;
 use detcd_core::mvcc::{Progress, RangeReply, ReadPoint, StreamRead, validate};
 use detcd_core::reply::Rejected;
 use proptest::prelude::*;
@@ -195,6 +196,55 @@ fn a_row_takes_more_of_a_step_than_a_key_without_one() {
     assert_eq!(steps(&sorted), 400 / 25 + 400_usize.div_ceil(13));
     let by_value = RangeRequest { sort_target: SortTarget::Value, limit: 1, ..sorted };
     assert_eq!(steps(&by_value), 400_usize.div_ceil(9));
+}
+
+/// Twelve keys, of whose values two fill a step.
+fn large_values() -> Store {
+    let mut store = Store::default();
+    for i in 0..12 {
+        store.put(&format!("key{i:02}"), &format!("{:02}", i * 5 % 12).repeat(STEP_BYTES / 4));
+    }
+    store
+}
+
+#[test]
+fn large_values_end_a_step_early_and_none_is_lost() {
+    let store = large_values();
+    let orders = [
+        (SortTarget::Key, SortOrder::None),
+        (SortTarget::Mod, SortOrder::Descend),
+        (SortTarget::Value, SortOrder::Ascend),
+    ];
+    for (sort_target, sort_order) in orders {
+        for limit in [0, 1, 2, 5, 12] {
+            let request = RangeRequest { sort_target, sort_order, limit, ..range("key", "\0") };
+            let mut read = detcd_core::mvcc::RangeRead::new(&request, &ReadPoint::now(&store)).expect("readable");
+            let mut taken = Vec::new();
+            let mut reply = loop {
+                match read.advance(&store, 1000).expect("all rows are there") {
+                    Progress::More => taken.push(read.take_results()),
+                    Progress::Done(reply) => break reply,
+                    Progress::Rejected(why) => panic!("{why:?}"),
+                }
+            };
+            assert!(taken.iter().chain([&reply.kvs]).all(|of_step| of_step.len() <= 2), "{request:?}");
+            reply.kvs.splice(..0, taken.concat());
+            assert!(reply == slow::range(&state(&store), &request, store.current), "{request:?}");
+        }
+    }
+}
+
+#[test]
+fn values_that_wait_to_be_sorted_are_held() {
+    let store = large_values();
+    let (sort_target, sort_order) = (SortTarget::Value, SortOrder::Ascend);
+    let request = RangeRequest { sort_target, sort_order, limit: 3, keys_only: true, ..range("key", "\0") };
+    let mut read = detcd_core::mvcc::RangeRead::new(&request, &ReadPoint::now(&store)).expect("readable");
+    let mut values = Vec::new();
+    while read.advance(&store, 1000) == Ok(Progress::More) {
+        values.push(read.held_bytes() / (STEP_BYTES / 2));
+    }
+    assert_eq!((values, read.held_bytes()), (vec![2, 3, 3, 3, 3, 3, 1], 3 * "key00".len()));
 }
 
 #[test]

@@ -59,7 +59,7 @@ pub struct RangeRead {
     matched: usize,
     count: i64,
     kvs: Vec<KeyValue>,
-    /// Bytes of keys and values of all results so far.
+    /// Bytes of keys and values of all results so far, and of the values of candidates.
     held_bytes: usize,
 }
 
@@ -99,6 +99,30 @@ enum Stage {
     Picking,
     Counting,
     Reading,
+}
+
+/// What is left of a step.
+struct Budget {
+    /// Entries of the index to look at.
+    entries: usize,
+    /// Bytes of values to read.
+    bytes: usize,
+}
+
+impl Budget {
+    const fn is_left(&self) -> bool {
+        0 < self.entries && 0 < self.bytes
+    }
+
+    const fn spend(&mut self, entries: usize) {
+        self.entries = self.entries.saturating_sub(entries);
+    }
+
+    fn row<V: View>(&mut self, view: &V, at: Revision) -> Result<KeyValue, V::Fault> {
+        let row = view.row(at)?;
+        self.bytes = self.bytes.saturating_sub(row.value.len());
+        Ok(row)
+    }
 }
 
 /// The point that a request means, seen from `point`.
@@ -142,16 +166,16 @@ impl RangeRead {
         core::mem::take(&mut self.kvs)
     }
 
-    /// Looks at up to `budget` entries of the index. A row costs as much as several of them.
+    /// Looks at up to `budget` entries of the index. A row costs as much as several of them, and the step ends once it has read [`STEP_BYTES`].
     pub fn advance<V: View>(&mut self, view: &V, budget: usize) -> Result<Progress<RangeReply>, V::Fault> {
         assert!(0 < budget, "a step without budget would never end");
-        let outcome = self.advance_unchecked(view, budget);
+        let outcome = self.advance_unchecked(view, Budget { entries: budget, bytes: STEP_BYTES });
         // A compaction may have taken rows away under the read: then whatever was found, or missed, does not count.
         if self.at < Revision::end_of(view.swept()) { Ok(Progress::Rejected(Rejected::Compacted)) } else { outcome }
     }
 
-    fn advance_unchecked<V: View>(&mut self, view: &V, mut budget: usize) -> Result<Progress<RangeReply>, V::Fault> {
-        while budget > 0 {
+    fn advance_unchecked<V: View>(&mut self, view: &V, mut budget: Budget) -> Result<Progress<RangeReply>, V::Fault> {
+        while budget.is_left() {
             match self.stage {
                 Stage::Picking => self.pick(view, &mut budget)?,
                 Stage::Counting => {
@@ -169,9 +193,9 @@ impl RangeRead {
     }
 
     /// Takes one chunk of candidates; moves on when there are enough or no more.
-    fn pick<V: View>(&mut self, view: &V, budget: &mut usize) -> Result<(), V::Fault> {
+    fn pick<V: View>(&mut self, view: &V, budget: &mut Budget) -> Result<(), V::Fault> {
         if self.span.end == KeyRangeEnd::One {
-            *budget -= 1;
+            budget.spend(1);
             if let Some(facts) = view.key_at(&self.span.key, self.at) {
                 let key = KeyAt { key: self.span.key.clone(), facts };
                 self.take(view, key, budget)?;
@@ -180,15 +204,23 @@ impl RangeRead {
             return Ok(());
         }
         let enough = self.options.picks_max();
-        let affordable = budget.div_ceil(self.options.pick_cost());
+        let affordable = budget.entries.div_ceil(self.options.pick_cost());
         let keys_max = enough.map_or(affordable, |enough| (enough - self.matched).min(affordable));
-        let scan = Scan { span: &self.span, at: self.at, after: self.after.as_deref(), keys_max, visits_max: *budget };
+        let scan =
+            Scan { span: &self.span, at: self.at, after: self.after.as_deref(), keys_max, visits_max: budget.entries };
         let chunk = view.keys(&scan);
-        *budget = budget.saturating_sub(chunk.visited.max(1));
-        for key in chunk.keys {
-            self.take(view, key, budget)?;
-        }
+        budget.spend(chunk.visited.max(1));
         self.after = chunk.resume;
+        let mut keys = chunk.keys.into_iter();
+        while let Some(key) = keys.next() {
+            // Without rows a step is never cut short, and the copy would be much of its work.
+            let taken = (self.options.values != Values::Never).then(|| key.key.clone());
+            self.take(view, key, budget)?;
+            if budget.bytes == 0 && keys.len() != 0 {
+                self.after = taken;
+                break;
+            }
+        }
         if self.after.is_none() {
             self.stage = Stage::Reading;
         } else if enough.is_some_and(|enough| enough <= self.matched) {
@@ -198,7 +230,7 @@ impl RangeRead {
     }
 
     /// Counts one key, and keeps it if it may be a result.
-    fn take<V: View>(&mut self, view: &V, key: KeyAt, budget: &mut usize) -> Result<(), V::Fault> {
+    fn take<V: View>(&mut self, view: &V, key: KeyAt, budget: &mut Budget) -> Result<(), V::Fault> {
         self.count += 1;
         if !self.options.filters.pass(&key) {
             return Ok(());
@@ -210,47 +242,51 @@ impl RangeRead {
         }
         let mut picked = Candidate { key, value: Bytes::new(), lease: LeaseId(0) };
         if matches!(values, Values::Candidates | Values::CandidatesThenDropped) {
-            let row = view.row(picked.key.facts.modified)?;
+            let row = budget.row(view, picked.key.facts.modified)?;
             (picked.value, picked.lease) = (row.value, row.lease);
         }
         let Some(sort) = *sort else { return self.add_result(view, picked, budget) };
-        *budget = budget.saturating_sub(self.options.pick_cost());
-        self.picked.add(sort, self.matched, picked, *limit);
+        budget.spend(self.options.pick_cost());
+        self.held_bytes += picked.value.len();
+        self.held_bytes -= self.picked.add(sort, self.matched, picked, *limit).map_or(0, |last| last.value.len());
         Ok(())
     }
 
     /// Counts one chunk of what is left of the span. Answers whether that was all.
-    fn count_rest(&mut self, view: &impl View, budget: &mut usize) -> bool {
+    fn count_rest(&mut self, view: &impl View, budget: &mut Budget) -> bool {
         let scan = Scan {
             span: &self.span,
             at: self.at,
             after: self.after.as_deref(),
-            keys_max: *budget,
-            visits_max: *budget,
+            keys_max: budget.entries,
+            visits_max: budget.entries,
         };
         let chunk = view.count(&scan);
-        *budget = budget.saturating_sub(chunk.visited.max(1));
+        budget.spend(chunk.visited.max(1));
         self.count += chunk.count as i64;
         self.after = chunk.resume;
         self.after.is_none()
     }
 
     /// Makes results of the sorted candidates.
-    fn read<V: View>(&mut self, view: &V, budget: &mut usize) -> Result<(), V::Fault> {
-        while *budget > 0
+    fn read<V: View>(&mut self, view: &V, budget: &mut Budget) -> Result<(), V::Fault> {
+        while budget.is_left()
             && let Some(picked) = self.picked.pop_first()
         {
+            self.held_bytes -= picked.value.len();
+            // Read long ago, but whoever takes the results has work with its bytes, too.
+            budget.bytes = budget.bytes.saturating_sub(picked.value.len());
             self.add_result(view, picked, budget)?;
         }
         Ok(())
     }
 
     /// Makes a result of a candidate, reading its row if need be.
-    fn add_result<V: View>(&mut self, view: &V, picked: Candidate, budget: &mut usize) -> Result<(), V::Fault> {
-        *budget = budget.saturating_sub(self.options.result_cost());
+    fn add_result<V: View>(&mut self, view: &V, picked: Candidate, budget: &mut Budget) -> Result<(), V::Fault> {
+        budget.spend(self.options.result_cost());
         let Candidate { key: KeyAt { key, facts }, value, lease } = picked;
         let kv = match self.options.values {
-            Values::Remaining => view.row(facts.modified)?,
+            Values::Remaining => budget.row(view, facts.modified)?,
             Values::Never | Values::Candidates | Values::CandidatesThenDropped => {
                 let (created, modified, version) = (facts.created, facts.modified.main, facts.version);
                 let value = if self.options.values == Values::Candidates { value } else { Bytes::new() };
@@ -267,6 +303,9 @@ impl RangeRead {
         RangeReply { revision: self.revision, kvs: self.take_results(), more, count: self.count }
     }
 }
+
+/// Bytes of values after which a step ends.
+pub const STEP_BYTES: usize = 1 << 20;
 
 /// What reading a row takes of a step's budget, in entries of the index.
 const ROW_COST: usize = 8;

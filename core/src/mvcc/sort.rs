@@ -49,12 +49,16 @@ impl Sort {
 }
 
 impl Sorted {
-    /// Adds the candidate at this `place` in the order of the keys, and keeps the first ones up to `limit`.
-    pub(super) fn add(&mut self, sort: Sort, place: usize, candidate: Candidate, limit: Option<usize>) {
+    /// Adds the candidate at this `place` in the order of the keys, and keeps the first ones up to `limit`. Answers the one that is too many.
+    pub(super) fn add(
+        &mut self,
+        sort: Sort,
+        place: usize,
+        candidate: Candidate,
+        limit: Option<usize>,
+    ) -> Option<Candidate> {
         self.0.insert(Ranked { sort, place, candidate });
-        if limit.is_some_and(|limit| limit < self.0.len()) {
-            self.0.pop_last();
-        }
+        if limit? < self.0.len() { self.0.pop_last().map(|ranked| ranked.candidate) } else { None }
     }
 
     pub(super) fn pop_first(&mut self) -> Option<Candidate> {
