@@ -1,4 +1,4 @@
-//! A large reply, encoded piece by piece as it is read: that of a range, of a delete with its previous keys, or of a transaction with those in it.
+//! A large reply, encoded piece by piece as it is read: that of a range, of a delete with its previous keys, or of a transaction with those and puts in it.
 //!
 //! Gathered and encoded at once, a million keys would keep a thread of the runtime from everybody else, and be in memory twice. Protobuf's fields follow each other, so only the lists of keys
 //! are encoded ahead, and the rest is put around them at the end. Invariant: the pieces' bytes are the message's.
@@ -8,15 +8,15 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use detcd_proto::etcdserverpb::response_op::Response;
-use detcd_proto::etcdserverpb::{DeleteRangeResponse, RangeResponse, ResponseOp, TxnResponse};
+use detcd_proto::etcdserverpb::{DeleteRangeResponse, PutResponse, RangeResponse, ResponseOp, TxnResponse};
 use detcd_proto::mvccpb::KeyValue;
 use prost::Message;
 use tonic::Status;
 
 /// Of a piece: it ends with the first key and value that reach beyond.
 const PIECE_BYTES: usize = 64 * 1024;
-/// What is shorter joins the piece before it, and is no frame of its own.
-const SHORT_BYTES: usize = 1024;
+/// Shorter pieces that follow each other are joined, so that they are no frames of their own.
+const SHORT_BYTES: usize = 4096;
 /// Replies with fewer bytes of keys and values are encoded at once.
 pub const LEAST_BYTES: usize = 2 * PIECE_BYTES;
 
@@ -36,13 +36,24 @@ impl ChunkedReply {
     }
 }
 
-/// A list of keys and values in a reply, as the number of its field.
+/// A list of keys and values in a reply.
 #[derive(Clone, Copy, Debug)]
 pub enum List {
     /// What a range found.
-    Found = 2,
+    Found,
+    /// What a put replaced: one at most.
+    Replaced,
     /// What a delete took.
-    Deleted = 3,
+    Deleted,
+}
+
+impl List {
+    const fn field(self) -> u8 {
+        match self {
+            Self::Found | Self::Replaced => 2,
+            Self::Deleted => 3,
+        }
+    }
 }
 
 /// The beginnings of a reply's lists, encoded.
@@ -62,7 +73,7 @@ impl EncodedLists {
         }
     }
 
-    /// Goes on to the next list. Every range and every delete has one, however short.
+    /// Goes on to the next list. Every range, put and delete has one, however short.
     pub const fn end_list(&mut self) {
         self.ended += 1;
     }
@@ -107,6 +118,13 @@ impl HasLists for RangeResponse {
     }
 }
 
+impl HasLists for PutResponse {
+    fn into_pieces(mut self, lists: &mut EncodedLists) -> Pieces {
+        let kv = self.prev_kv.take();
+        Pieces::of(&self).then(lists.take(List::Replaced, kv.as_slice()))
+    }
+}
+
 impl HasLists for DeleteRangeResponse {
     fn into_pieces(mut self, lists: &mut EncodedLists) -> Pieces {
         let kvs = std::mem::take(&mut self.prev_kvs);
@@ -125,13 +143,15 @@ impl HasLists for TxnResponse {
 impl HasLists for ResponseOp {
     fn into_pieces(self, lists: &mut EncodedLists) -> Pieces {
         const RANGE: u8 = 1;
+        const PUT: u8 = 2;
         const DELETE_RANGE: u8 = 3;
         const TXN: u8 = 4;
         match self.response {
             Some(Response::ResponseRange(range)) => range.into_pieces(lists).in_field(RANGE),
             Some(Response::ResponseDeleteRange(delete)) => delete.into_pieces(lists).in_field(DELETE_RANGE),
             Some(Response::ResponseTxn(txn)) => txn.into_pieces(lists).in_field(TXN),
-            Some(Response::ResponsePut(_)) | None => Pieces::of(&self),
+            Some(Response::ResponsePut(put)) => put.into_pieces(lists).in_field(PUT),
+            None => Pieces::default(),
         }
     }
 }
@@ -182,7 +202,7 @@ impl Pieces {
             }
             let mut piece = Vec::with_capacity(bytes);
             for kv in &kvs[..count] {
-                piece.push(field_key(list as u8));
+                piece.push(field_key(list.field()));
                 kv.encode_length_delimited(&mut piece).expect("a vector grows");
             }
             self.push(piece);
@@ -194,7 +214,7 @@ impl Pieces {
         self.bytes += piece.len();
         match self.encoded.back_mut() {
             _ if piece.is_empty() => {}
-            Some(last) if piece.len() < SHORT_BYTES && last.len() < PIECE_BYTES => last.extend(piece),
+            Some(last) if piece.len() < SHORT_BYTES && last.len() < SHORT_BYTES => last.extend(piece),
             _ => self.encoded.push_back(piece),
         }
     }
@@ -209,7 +229,7 @@ const fn field_key(number: u8) -> u8 {
 mod tests {
     use std::fmt::Debug;
 
-    use detcd_proto::etcdserverpb::{PutResponse, ResponseHeader};
+    use detcd_proto::etcdserverpb::ResponseHeader;
     use proptest::collection::vec;
     use proptest::prelude::*;
 
@@ -252,7 +272,8 @@ mod tests {
         let simple = prop_oneof![
             range().prop_map(|range| Some(Response::ResponseRange(range))),
             delete().prop_map(|delete| Some(Response::ResponseDeleteRange(delete))),
-            header().prop_map(|header| Some(Response::ResponsePut(PutResponse { header, prev_kv: None }))),
+            (header(), kvs())
+                .prop_map(|(header, mut kvs)| Some(Response::ResponsePut(PutResponse { header, prev_kv: kvs.pop() }))),
             Just(None),
         ];
         txn_of(simple.prop_recursive(2, 8, 3, |op| txn_of(op).prop_map(|txn| Some(Response::ResponseTxn(txn)))))
@@ -272,7 +293,12 @@ mod tests {
                 Some(Response::ResponseRange(range)) => begin(List::Found, &mut range.kvs, counts, lists),
                 Some(Response::ResponseDeleteRange(taken)) => begin(List::Deleted, &mut taken.prev_kvs, counts, lists),
                 Some(Response::ResponseTxn(inner)) => begin_all(inner, counts, lists),
-                Some(Response::ResponsePut(_)) | None => {}
+                Some(Response::ResponsePut(put)) => {
+                    let mut kvs = Vec::from_iter(put.prev_kv.take());
+                    begin(List::Replaced, &mut kvs, counts, lists);
+                    put.prev_kv = kvs.pop();
+                }
+                None => {}
             }
         }
     }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use detcd_core::apply::permit::Action;
 use detcd_core::command::RangeRequest;
 use detcd_core::ids::Revision;
+use detcd_core::mvcc::range::STEP_BYTES;
 use detcd_core::mvcc::{KeyValue, Progress, RangeRead, RangeReply, ReadPoint, View as _};
 use detcd_core::reply::{DeleteRangeReply, OpReply, PutReply, RangeAt, Rejected, TxnReply};
 use detcd_io::clock::Instant;
@@ -29,8 +30,8 @@ use crate::respond::reply_budget::{BudgetExhausted, ReplyPermit};
 use crate::status;
 use crate::timeline::Phase;
 
-/// Previous keys of a delete that are read in one turn: as many rows as a range reads.
-const DELETED_PER_TURN: usize = limits::READ_KEYS_PER_TURN / 8;
+/// What a previous key takes of a turn besides its bytes: reading it is as much work as copying so many.
+const ROW_BYTES: usize = 8 << 10;
 
 /// A stored key and value as clients see it.
 #[must_use]
@@ -55,6 +56,8 @@ pub struct ReplyBuilder<'a, B> {
     view: ReadView<B>,
     held: ReplyPermit,
     held_bytes: usize,
+    /// Read since others last had their turn, apart from the steps of a range.
+    turn_bytes: usize,
     chunks: Option<AcceptsChunks>,
     lists: EncodedLists,
 }
@@ -64,7 +67,7 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
     #[must_use]
     pub fn new(member: &'a ServerContext<B>, chunks: Option<AcceptsChunks>) -> Self {
         let (view, held) = (member.store().view(), member.reply_budget().enter());
-        Self { member, view, held, held_bytes: 0, chunks, lists: EncodedLists::default() }
+        Self { member, view, held, held_bytes: 0, turn_bytes: 0, chunks, lists: EncodedLists::default() }
     }
 
     /// A response that keeps its room until its client has taken it.
@@ -103,6 +106,7 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
                 Progress::Done(mut reply) => {
                     self.encode_if_large(List::Found, || std::mem::take(&mut reply.kvs));
                     self.lists.end_list();
+                    self.spend(read.held_bytes()).await;
                     return Ok(reply);
                 }
                 Progress::Rejected(why) => return Err(status::status(status::rejected(why))),
@@ -121,6 +125,15 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
         }
     }
 
+    /// Lets others have their turn once enough was read.
+    async fn spend(&mut self, bytes: usize) {
+        self.turn_bytes += bytes;
+        if STEP_BYTES <= self.turn_bytes {
+            self.turn_bytes = 0;
+            turn::end().await;
+        }
+    }
+
     async fn hold(&mut self, bytes: usize) -> Result<(), Status> {
         self.held_bytes = bytes;
         let grown = self.held.grow_to(bytes).await;
@@ -136,7 +149,7 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
         Ok(response)
     }
 
-    /// A put.
+    /// A put of its own. Its one value is no larger than a request, and takes no room.
     ///
     /// # Errors
     /// The machine failed.
@@ -153,25 +166,30 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
         })
     }
 
+    /// The rows that a command replaced, as far as they are not encoded already.
+    async fn previous(&mut self, list: List, rows: &[Revision]) -> Result<Vec<mvccpb::KeyValue>, Status> {
+        let mut kvs = Vec::new();
+        for row in rows {
+            let kv = self.prev(*row)?;
+            let bytes = kv.key.len() + kv.value.len();
+            self.hold(self.held_bytes + bytes).await?;
+            kvs.push(kv);
+            if STEP_BYTES <= self.turn_bytes + bytes + ROW_BYTES {
+                self.encode_if_large(list, || std::mem::take(&mut kvs));
+            }
+            self.spend(bytes + ROW_BYTES).await;
+        }
+        self.encode_if_large(list, || std::mem::take(&mut kvs));
+        self.lists.end_list();
+        Ok(kvs.into_iter().map(key_value).collect())
+    }
+
     /// A range delete.
     ///
     /// # Errors
     /// The machine failed.
     pub async fn delete_range(&mut self, reply: &DeleteRangeReply) -> Result<pb::DeleteRangeResponse, Status> {
-        let mut kvs = Vec::new();
-        for (turns, deleted) in reply.prev.chunks(DELETED_PER_TURN).enumerate() {
-            if 0 < turns {
-                turn::end().await;
-            }
-            for prev in deleted {
-                let kv = self.prev(*prev)?;
-                self.hold(self.held_bytes + kv.key.len() + kv.value.len()).await?;
-                kvs.push(kv);
-            }
-            self.encode_if_large(List::Deleted, || std::mem::take(&mut kvs));
-        }
-        self.lists.end_list();
-        let prev_kvs = kvs.into_iter().map(key_value).collect();
+        let prev_kvs = self.previous(List::Deleted, &reply.prev).await?;
         Ok(pb::DeleteRangeResponse { header: revision_header(reply.revision), deleted: reply.deleted, prev_kvs })
     }
 
@@ -191,7 +209,10 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
         use pb::response_op::Response;
         let response = match op {
             OpReply::Range(at) => Some(Response::ResponseRange(self.range_at(at).await?)),
-            OpReply::Put(reply) => Some(Response::ResponsePut(self.put(reply)?)),
+            OpReply::Put(reply) => {
+                let prev_kv = self.previous(List::Replaced, reply.prev.as_slice()).await?.pop();
+                Some(Response::ResponsePut(pb::PutResponse { header: revision_header(reply.revision), prev_kv }))
+            }
             OpReply::DeleteRange(reply) => Some(Response::ResponseDeleteRange(self.delete_range(reply).await?)),
             OpReply::Txn(reply) => Some(Response::ResponseTxn(Box::pin(self.txn(reply)).await?)),
             OpReply::Empty => None,

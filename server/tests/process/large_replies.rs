@@ -38,14 +38,14 @@ fn txn(ops: impl IntoIterator<Item = Request>) -> pb::TxnRequest {
     pb::TxnRequest { success, ..Default::default() }
 }
 
-/// The keys that each range and each delete answered, at whatever depth.
+/// The keys that each range, put and delete answered, at whatever depth.
 fn lists(txn: pb::TxnResponse) -> Vec<Vec<KeyValue>> {
     assert!(txn.succeeded);
     let of_op = |op: pb::ResponseOp| match op.response.unwrap() {
         Response::ResponseRange(range) => vec![range.kvs],
         Response::ResponseDeleteRange(delete) => vec![delete.prev_kvs],
         Response::ResponseTxn(inner) => lists(inner),
-        Response::ResponsePut(_) => Vec::new(),
+        Response::ResponsePut(put) => vec![Vec::from_iter(put.prev_kv)],
     };
     txn.responses.into_iter().flat_map(of_op).collect()
 }
@@ -55,12 +55,12 @@ async fn each_list_of_a_transaction_or_a_delete_has_its_own_keys() {
     let directory = tempfile::tempdir().unwrap();
     let (_member, mut client) = Home::new(directory.path()).start().await;
     let mut stored = Vec::new();
-    for (prefix, keys) in [('a', 2), ('b', 1), ('c', 200), ('d', 200), ('e', 200)] {
+    for (prefix, keys) in [('a', 2), ('b', 1), ('c', 200), ('d', 200), ('e', 200), ('f', 1)] {
         stored.push(fill(&mut client, prefix, keys, 2_000).await);
     }
-    let [a, b, c, d, e] = stored.try_into().unwrap();
+    let [a, b, c, d, e, f] = stored.try_into().unwrap();
     let backwards = pb::RangeRequest { sort_order: pb::range_request::SortOrder::Descend.into(), ..range('c') };
-    let put = pb::PutRequest { key: "z".into(), ..Default::default() };
+    let put = pb::PutRequest { key: "f000".into(), prev_kv: true, ..Default::default() };
     let inner = txn([Request::RequestRange(range('x')), Request::RequestDeleteRange(delete('d'))]);
     let ops = [
         Request::RequestRange(range('a')),
@@ -71,8 +71,8 @@ async fn each_list_of_a_transaction_or_a_delete_has_its_own_keys() {
         Request::RequestRange(range('a')),
     ];
     let answered = client.txn(txn(ops)).await.unwrap().into_inner();
-    assert_eq!(answered.header.unwrap().revision, e[199].mod_revision + 1);
-    assert!(lists(answered) == [a.clone(), b, c.into_iter().rev().collect(), Vec::new(), d, a]);
+    assert_eq!(answered.header.unwrap().revision, f[0].mod_revision + 1);
+    assert!(lists(answered) == [a.clone(), b, c.into_iter().rev().collect(), f, Vec::new(), d, a]);
 
     let deleted = client.delete_range(delete('e')).await.unwrap().into_inner();
     assert!(deleted.deleted == 200 && deleted.prev_kvs == e);
