@@ -3,12 +3,13 @@
 //! Requests are many small buffers that one thread makes and another drops: glibc's allocator spent a tenth of a put's time on them.
 
 use std::ffi::c_long;
+use std::io;
 use std::time::Duration;
-use std::{io, thread};
 
 use libmimalloc_sys::mi_option_t;
 
 use super::priority;
+use super::worker_threads::run_alone;
 
 /// mimalloc's number for the milliseconds after which whichever thread frees something gives back all that is unused.
 const PURGE_DELAY: mi_option_t = 15;
@@ -45,14 +46,14 @@ pub(crate) fn delay_giving_back() {
 /// Has a thread of its own give back what is unused. After a large answer that takes tens of milliseconds, which the allocator would take from a thread that serves requests; and it would
 /// not do it while the member is idle.
 pub(crate) fn keep_giving_back() -> io::Result<()> {
-    let work = || {
+    let work = async {
         priority::give_way();
         loop {
-            thread::sleep(GIVE_BACK_INTERVAL);
+            tokio::time::sleep(GIVE_BACK_INTERVAL).await;
             give_back();
         }
     };
-    thread::Builder::new().name("detcd-memory".to_owned()).spawn(work).map(drop)
+    run_alone("detcd-memory", work).map(drop)
 }
 
 #[cfg(test)]
