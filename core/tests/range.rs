@@ -3,7 +3,7 @@
 use detcd_core::command::{Command, Op, PutRequest, RangeRequest, SortOrder, SortTarget, TxnRequest};
 use detcd_core::ids::LeaseId;
 use detcd_core::mvcc::range::STEP_BYTES;
-use detcd_core::mvcc::{Progress, RangeReply, ReadPoint, StreamRead, validate};
+use detcd_core::mvcc::{KeyValue, Progress, RangeReply, ReadPoint, StreamRead, validate};
 use detcd_core::reply::Rejected;
 use proptest::prelude::*;
 
@@ -198,6 +198,19 @@ fn a_row_takes_more_of_a_step_than_a_key_without_one() {
     assert_eq!(steps(&by_value), 400_usize.div_ceil(9));
 }
 
+/// The results that were taken after each step, and the reply of the last one.
+fn in_steps(store: &Store, request: &RangeRequest, budget: usize) -> (Vec<Vec<KeyValue>>, RangeReply) {
+    let mut read = detcd_core::mvcc::RangeRead::new(request, &ReadPoint::now(store)).expect("readable");
+    let mut taken = Vec::new();
+    loop {
+        match read.advance(store, budget).expect("all rows are there") {
+            Progress::More => taken.push(read.take_results()),
+            Progress::Done(reply) => return (taken, reply),
+            Progress::Rejected(why) => panic!("{why:?}"),
+        }
+    }
+}
+
 /// Twelve keys, of whose values two fill a step.
 fn large_values() -> Store {
     let mut store = Store::default();
@@ -218,15 +231,7 @@ fn large_values_end_a_step_early_and_none_is_lost() {
     for (sort_target, sort_order) in orders {
         for limit in [0, 1, 2, 5, 12] {
             let request = RangeRequest { sort_target, sort_order, limit, ..range("key", "\0") };
-            let mut read = detcd_core::mvcc::RangeRead::new(&request, &ReadPoint::now(&store)).expect("readable");
-            let mut taken = Vec::new();
-            let mut reply = loop {
-                match read.advance(&store, 1000).expect("all rows are there") {
-                    Progress::More => taken.push(read.take_results()),
-                    Progress::Done(reply) => break reply,
-                    Progress::Rejected(why) => panic!("{why:?}"),
-                }
-            };
+            let (taken, mut reply) = in_steps(&store, &request, 1000);
             assert!(taken.iter().chain([&reply.kvs]).all(|of_step| of_step.len() <= 2), "{request:?}");
             reply.kvs.splice(..0, taken.concat());
             assert!(reply == slow::range(&state(&store), &request, store.current), "{request:?}");
@@ -252,17 +257,9 @@ fn results_that_were_taken_on_the_way_and_the_reply_are_the_whole() {
     let store = many(400);
     for (sort_order, limit) in [(SortOrder::None, 0), (SortOrder::None, 150), (SortOrder::Descend, 150)] {
         let request = RangeRequest { sort_order, limit, ..range("key", "\0") };
-        let mut read = detcd_core::mvcc::RangeRead::new(&request, &ReadPoint::now(&store)).expect("readable");
-        let mut taken = Vec::new();
-        let mut reply = loop {
-            match read.advance(&store, 100).expect("all rows are there") {
-                Progress::More => taken.extend(read.take_results()),
-                Progress::Done(reply) => break reply,
-                Progress::Rejected(why) => panic!("{why:?}"),
-            }
-        };
+        let (taken, mut reply) = in_steps(&store, &request, 100);
         assert!(reply.kvs.len() <= 13, "no more than the last step has read");
-        reply.kvs.splice(..0, taken);
+        reply.kvs.splice(..0, taken.concat());
         assert_eq!(Ok(reply), store.range(&request));
     }
 }
