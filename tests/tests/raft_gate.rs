@@ -7,7 +7,7 @@ use bytes::Bytes;
 use detcd_core::ids::{Index, MemberId, Term, Ticket};
 use detcd_core::raft::{
     Cause, Change, Config, Configuration, Effect, Effects, Entry, EntryKind, Ignored, Input, LogLost, LogPosition,
-    Message, Proposal, Raft, Received, Snapshot, Timer,
+    Message, Proposal, Raft, Received, Refusal, Snapshot, Timer,
 };
 use detcd_tests::disk::first_life;
 use proptest::prelude::*;
@@ -142,10 +142,31 @@ struct Shell {
     handed: Index,
     /// What the changes of the membership come to, over and over.
     changes: Vec<Option<Change>>,
+    /// A copy of the member that was told of lost entries through `step`. It gets every later input, too.
+    halted: Option<Raft>,
+}
+
+/// A halted member keeps its state, reports the loss, and refuses every ticket.
+fn assert_halted(raft: &mut Raft, input: &Input) {
+    let (before, mut effects) = (raft.clone(), Effects::new());
+    let log_lost = raft.log_lost().unwrap();
+    raft.step(input.clone(), &mut effects);
+    let mut expected = vec![Effect::Ignored { from: Some(log_lost.leader), why: Ignored::CommitBeyondLog }];
+    match input.clone() {
+        Input::Proposed { ticket, .. } | Input::ReadAsked { ticket } => {
+            expected.push(Effect::Refused { ticket, why: Refusal::NoLeader });
+        }
+        Input::Received { from, message } => assert_eq!(raft.receive(from, message, &mut Vec::new()), Err(log_lost)),
+        _ => {}
+    }
+    assert_eq!((&*raft, effects), (&before, expected));
 }
 
 impl Shell {
     fn step(&mut self, input: Input) {
+        if let Some(halted) = &mut self.halted {
+            assert_halted(halted, &input);
+        }
         let commit = self.raft.commit();
         match input {
             Input::Received { from, message } => self.receive(from, message),
@@ -158,7 +179,7 @@ impl Shell {
     fn receive(&mut self, from: MemberId, message: Message) {
         let (mut twin, mut effects) = (self.raft.clone(), Effects::new());
         twin.step(Input::Received { from, message: message.clone() }, &mut effects);
-        let fresh = self.effects.len();
+        let (before, fresh) = (self.raft.clone(), self.effects.len());
         let received = self.raft.receive(from, message, &mut self.effects);
         assert_eq!((&twin, &effects[..]), (&self.raft, &self.effects[fresh..]));
         let is_lost = |effect: &Effect| matches!(effect, Effect::Ignored { why: Ignored::CommitBeyondLog, .. });
@@ -168,7 +189,13 @@ impl Shell {
             true => Ok(Received::SnapshotAccepted),
             false => Ok(Received::Handled),
         };
-        assert_eq!(received, expected);
+        assert_eq!((received, twin.log_lost()), (expected, expected.err()));
+        if received.is_err() {
+            assert!(!effects.iter().any(|effect| matches!(effect, Effect::Send { .. } | Effect::Apply { .. })));
+            // Continues as if the message had been dropped, so that later inputs still reach a running member.
+            (self.raft, self.halted) = (before, Some(twin));
+            self.effects.truncate(fresh);
+        }
     }
 
     /// Carries out what is asked for, and what follows from that.
@@ -210,7 +237,7 @@ fn live(voters: u64, pre_vote: bool, changes: Vec<Option<Change>>, inputs: Vec<(
     let config = Config { pre_vote, ..Config::new(MemberId(1)) };
     let configuration = Configuration::of_voters((1..=voters).map(MemberId));
     let raft = Raft::restore(config, first_life(configuration)).unwrap();
-    let mut shell = Shell { raft, effects: Vec::new(), handed: Index::ZERO, changes };
+    let mut shell = Shell { raft, effects: Vec::new(), handed: Index::ZERO, changes, halted: None };
     shell.raft.start(&mut shell.effects);
     for (input, sensible) in inputs {
         shell.settle();

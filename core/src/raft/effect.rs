@@ -90,8 +90,9 @@ pub enum Received {
     SnapshotAccepted,
 }
 
-/// A leader's heartbeat commits entries that this member acknowledged and does not have: its log lost them. The member must
-/// end, and none of its effects may be carried out any more: it would vote and acknowledge without what others count on.
+/// A leader's heartbeat commits entries that this member acknowledged and does not have: its log lost them. The member
+/// halts, because its votes and acknowledgements could lose committed entries. The caller should exit, and must not restart
+/// the member from the same log. See [`Raft::log_lost`](super::Raft::log_lost).
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub struct LogLost {
     /// The leader.
@@ -158,8 +159,8 @@ pub enum Ignored {
     AnsweredBefore,
     /// A change of the membership that is committed must be applied first.
     ChangePending,
-    /// A heartbeat commits entries that this member does not have: its log lost something it had acknowledged. The member must end, as
-    /// [`LogLost`] says to those who call [`Raft::receive`](super::Raft::receive).
+    /// A heartbeat commits entries that this member does not have: its log lost something it had acknowledged. The member has
+    /// halted ([`LogLost`]), and repeats this effect for every later input.
     CommitBeyondLog,
     /// The message names this very member as its sender.
     FromSelf,

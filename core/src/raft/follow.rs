@@ -55,17 +55,15 @@ impl Raft {
         if !self.follow(from, effects) {
             return Ok(());
         }
-        let is_lost = self.log.last().index < commit;
-        if is_lost {
-            self.ignore(Some(from), Ignored::CommitBeyondLog, effects);
-        } else {
-            self.raise_commit(commit);
+        if self.log.last().index < commit {
+            return Err(self.halt(from, effects));
         }
+        self.raise_commit(commit);
         // It promises nothing about the disk, so it need not wait: whoever could lead a later term has a vote on disk at a
         // member of every majority, and that member cannot answer here.
         let message = Message::HeartbeatAnswered { term: self.hard_state.term, context };
         effects.push(Effect::Send { to: from, message });
-        if is_lost { Err(LogLost { leader: from }) } else { Ok(()) }
+        Ok(())
     }
 
     pub(super) fn accept(&mut self, to: MemberId, index: Index, effects: &mut Effects) {

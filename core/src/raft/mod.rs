@@ -6,6 +6,9 @@
 //! input), no dice (the shell draws within a [`Delay`]) and no disk (a write is an effect that comes back as a count).
 //! Equal members given equal inputs stay equal, which is what the model checker lives on.
 //!
+//! A member that learns that it lost acknowledged entries ([`LogLost`]) halts for good, whichever entry point delivered
+//! the message: it sends, writes and applies nothing more. See [`Raft::log_lost`].
+//!
 //! What the shell must do: carry out `Append` effects in order, and say `Persisted` with their number once those that
 //! need a sync are synced; start timers anew when they are armed; hand `Apply` batches to the state machine and say
 //! `Applied`. Messages may be lost, doubled and reordered, and [`gather`]ed.
@@ -29,6 +32,7 @@ mod elect;
 pub mod entry;
 mod follow;
 mod forward;
+mod halted;
 pub mod input;
 mod invariants;
 pub mod log;
@@ -85,6 +89,8 @@ pub struct Raft {
     applying: Index,
     /// The snapshot that took the log's place and waits for its turn to take the store's.
     arrived: Option<Snapshot>,
+    /// Once set, the member is halted and no input changes its state.
+    log_lost: Option<LogLost>,
 }
 
 // A compile error here means the engine stopped being a value.
@@ -113,11 +119,15 @@ impl Raft {
             applied: restored.applied,
             applying: restored.applied,
             arrived: None,
+            log_lost: None,
         })
     }
 
     /// Arms the first timer and hands over what is known to be committed. A sole voter has nobody to wait for.
     pub fn start(&mut self, effects: &mut Effects) {
+        if let Some(log_lost) = self.log_lost {
+            return log_lost.report(effects);
+        }
         if self.is_sole_voter() {
             effects.push(Effect::Arm { timer: Timer::Election, within: Delay::exactly(Ticks(0)) });
         } else {
@@ -130,8 +140,12 @@ impl Raft {
     /// effects. A snapshot's bytes are on the disk by then, verified and ready to be swapped in.
     ///
     /// # Errors
-    /// This member lost what others count on, and must end.
+    /// This member lost acknowledged entries and has halted. Every later call returns the same error.
     pub fn receive(&mut self, from: MemberId, message: Message, effects: &mut Effects) -> Result<Received, LogLost> {
+        if let Some(log_lost) = self.log_lost {
+            log_lost.report(effects);
+            return Err(log_lost);
+        }
         let before = (self.term(), self.leader());
         let received = self.on_received(from, message, effects);
         self.settle(before, effects);
@@ -139,14 +153,19 @@ impl Raft {
     }
 
     /// Takes one thing that happened and says what to do.
+    ///
+    /// After [`Input::Received`], check [`Raft::log_lost`]. A caller that does not is still safe: the member halts.
     pub fn step(&mut self, input: Input, effects: &mut Effects) {
+        if let Some(log_lost) = self.log_lost {
+            return log_lost.refuse(&input, effects);
+        }
         let before = (self.term(), self.leader());
         match input {
             Input::Expired(Timer::Election) => self.on_election_expired(effects),
             Input::Expired(Timer::Heartbeat) => self.on_heartbeat_expired(effects),
             Input::Expired(Timer::LeaderAlive) => self.on_leader_alive_expired(effects),
             Input::Expired(Timer::Transfer) => self.on_transfer_expired(effects),
-            // Who calls this sees it in the effects.
+            // `LogLost` is kept in `self.log_lost`, and an accepted snapshot shows as an `Append` effect.
             Input::Received { from, message } => drop(self.on_received(from, message, effects)),
             Input::Persisted { writes } => self.on_persisted(writes, effects),
             Input::Proposed { ticket, kind, payload, only_in } => {
@@ -171,7 +190,9 @@ impl Raft {
         if before != (term, leader) {
             effects.push(Effect::LeaderChanged { term, leader });
         }
-        self.hand_over(effects);
+        if self.log_lost.is_none() {
+            self.hand_over(effects);
+        }
         self.check();
     }
 
