@@ -25,6 +25,7 @@ pub mod maintenance;
 pub mod overload;
 pub mod quota;
 pub mod respond;
+pub mod size;
 pub mod status;
 pub mod tenants;
 pub mod timeline;

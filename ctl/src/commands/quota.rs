@@ -6,6 +6,7 @@ use detcd_core::tenant::{QUOTAS, Quota};
 use detcd_io::codec::quota::encode;
 use detcd_proto::detcdpb::{PrefixQuota, QuotasRequest};
 use detcd_proto::etcdserverpb as pb;
+use detcd_server::size;
 
 use super::Context;
 use crate::client::Client;
@@ -135,17 +136,7 @@ fn limit(text: &str) -> Result<Limit, &'static str> {
     if text == "none" {
         return Ok(Limit(None));
     }
-    let (digits, unit) =
-        text.split_at(text.find(|letter: char| !letter.is_ascii_digit() && letter != '.').unwrap_or(text.len()));
-    let unit = unit.trim_end_matches("/s").trim_end_matches('b');
-    // Without a unit a point may stand between thousands.
-    if unit.is_empty() {
-        return Ok(Limit(Some(digits.parse().map_err(|_| WRONG)?)));
-    }
-    let (letter, base) = unit.strip_suffix('i').map_or((unit, 1000_f64), |letter| (letter, 1024.0));
-    let (_, power) = ["k", "m", "g", "t"].into_iter().zip(1..).find(|(name, _)| *name == letter).ok_or(WRONG)?;
-    let amount = (digits.parse::<f64>().map_err(|_| WRONG)? * base.powi(power)).round();
-    if amount < u64::MAX as f64 { Ok(Limit(Some(amount as u64))) } else { Err("it is too large: write none") }
+    size::parse(text.trim_end_matches("/s")).map(|amount| Limit(Some(amount))).ok_or(WRONG)
 }
 
 #[cfg(test)]

@@ -1,0 +1,18 @@
+//! Sizes and counts as people write them: `4096`, `10_000`, `500mb`, `1.5 GiB`, `256Mi`.
+
+/// A whole number, or a number with a decimal (k, M, G, T) or binary (Ki, Mi, Gi, Ti) unit, in any letter case.
+#[must_use]
+pub fn parse(text: &str) -> Option<u64> {
+    let text = text.to_ascii_lowercase().replace([' ', '_'], "");
+    let (digits, unit) =
+        text.split_at(text.find(|letter: char| !letter.is_ascii_digit() && letter != '.').unwrap_or(text.len()));
+    let unit = unit.trim_end_matches('b');
+    // Without a unit, a point could be a thousands separator.
+    if unit.is_empty() {
+        return digits.parse().ok();
+    }
+    let (letter, base) = unit.strip_suffix('i').map_or((unit, 1000_f64), |letter| (letter, 1024.0));
+    let (_, power) = ["k", "m", "g", "t"].into_iter().zip(1..).find(|(name, _)| *name == letter)?;
+    let amount = (digits.parse::<f64>().ok()? * base.powi(power)).round();
+    (amount < u64::MAX as f64).then_some(amount as u64)
+}
