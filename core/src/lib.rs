@@ -17,6 +17,7 @@ pub mod apply;
 pub mod auth;
 pub mod lease;
 pub mod membership;
+pub mod memory;
 pub mod mutants;
 pub mod mvcc;
 pub mod quota;

@@ -14,6 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::clock::Instant;
 use crate::gauges::Gauges;
+use crate::memory::MemoryBudget;
 use crate::store::compaction::Pin;
 
 /// A request to the driver, with the way back to its caller.
@@ -144,6 +145,7 @@ pub struct DriverHandle {
     urgent: mpsc::Sender<Request>,
     gauges: Arc<Gauges>,
     tickets: Arc<RequestIds>,
+    memory: MemoryBudget,
 }
 
 impl DriverHandle {
@@ -152,8 +154,15 @@ impl DriverHandle {
         urgent: mpsc::Sender<Request>,
         gauges: Arc<Gauges>,
         tickets: RequestIds,
+        memory: MemoryBudget,
     ) -> Self {
-        Self { asks, urgent, gauges, tickets: Arc::new(tickets) }
+        Self { asks, urgent, gauges, tickets: Arc::new(tickets), memory }
+    }
+
+    /// The member's memory budget.
+    #[must_use]
+    pub const fn memory(&self) -> &MemoryBudget {
+        &self.memory
     }
 
     /// A fresh request id.

@@ -19,6 +19,7 @@ pub mod fault;
 pub mod gauges;
 pub mod handle;
 pub mod limits;
+pub mod memory;
 pub mod mutants;
 pub mod peer;
 pub mod revision_times;

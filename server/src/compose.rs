@@ -13,6 +13,7 @@ use detcd_io::entropy::Entropy;
 use detcd_io::fault::Fault;
 use detcd_io::handle::DriverHandle;
 use detcd_io::limits;
+use detcd_io::memory::MemoryBudget;
 use detcd_io::snapshots::SnapshotEvent;
 use detcd_io::stats::{CommitStats, LogStats};
 use detcd_io::store::Store;
@@ -216,6 +217,7 @@ fn driving<D: Disk, B: Backend>(config: &Config, booted: &Booted<D, B>, wall_mil
         catch_up_entries: config.data.catch_up_entries,
         marked: booted.marked,
         wall_millis,
+        memory: MemoryBudget::new(config.limits.memory),
     }
 }
 

@@ -11,6 +11,7 @@ pub mod discovery;
 pub mod features;
 pub mod fuzz;
 pub mod logging;
+mod memory;
 pub mod read;
 pub mod refused;
 pub mod tls;
@@ -20,6 +21,7 @@ pub mod validate;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use detcd_core::memory::Shares;
 use detcd_core::mvcc::auto_compact::Retention;
 use detcd_io::boot::inspect::MemberPaths;
 use detcd_io::boot::options::StartOptions;
@@ -192,6 +194,8 @@ pub struct Limits {
     pub streams_max: u32,
     /// Bytes of the store at which writes stop; below zero: never.
     pub quota_bytes: i64,
+    /// The memory budget, by consumer.
+    pub memory: Shares,
     /// When it is pinged.
     pub keepalive: Keepalive,
     /// Which pages in browsers may ask for anything.

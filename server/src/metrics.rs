@@ -8,6 +8,7 @@ mod corruption;
 mod families;
 mod kept;
 mod leases;
+mod memory;
 mod peers;
 mod process;
 pub(crate) mod rpc;
@@ -215,6 +216,7 @@ impl Metrics {
         corruption::add(&mut out, &member.counters().corruption, member.store().is_auth_enabled());
         let tenants = member.store().tenants().clone();
         tenants::add(&mut out, &tenants);
+        memory::add(&mut out, member.driver().memory());
         kept::add_driver(&mut out, member.driver().gauges().counted());
         peers::add(&mut out, member.identity().member, &self.inner.sources.peers);
         self.inner.alarms.add(&mut out, &member.store().alarms());

@@ -44,6 +44,7 @@ use crate::copier::Format;
 use crate::entropy::Entropy;
 use crate::fault::Fault;
 use crate::handle::{DriverHandle, Progress, ProposeError, Request, RequestIds};
+use crate::memory::MemoryBudget;
 use crate::peer::Incoming;
 use crate::snapshots::{InstallGuard, OutgoingSnapshot, SnapshotEvent};
 use crate::store::Store;
@@ -79,6 +80,8 @@ pub struct Settings {
     pub marked: Index,
     /// The seed of request ids.
     pub wall_millis: u64,
+    /// The member's memory budget.
+    pub memory: MemoryBudget,
 }
 
 /// The driver's ends of its queues to the log writer and the committer.
@@ -174,7 +177,7 @@ impl<B: Backend> Driver<B> {
         let (urgent_sender, urgent) = mpsc::channel(limits::URGENT_ASKS_MAX);
         let gauges = Arc::new(Gauges::default());
         let tickets = RequestIds::new(settings.member, settings.wall_millis);
-        let handle = DriverHandle::new(sender, urgent_sender, Arc::clone(&gauges), tickets);
+        let handle = DriverHandle::new(sender, urgent_sender, Arc::clone(&gauges), tickets, settings.memory.clone());
         let applied = store.applied();
         gauges.tell_applied(applied.index, applied.term);
         let applier = Applier::new(store.clone());

@@ -270,6 +270,7 @@ mod tests {
     use super::*;
     use crate::gauges::Gauges;
     use crate::handle::RequestIds;
+    use crate::memory::MemoryBudget;
     use crate::store::leases::LeaseSettings;
     use crate::store::memory::MemoryBackend;
 
@@ -293,7 +294,7 @@ mod tests {
         let gauges = Arc::new(Gauges::default());
         gauges.elect(TERM);
         let tickets = RequestIds::new(MemberId(1), 0);
-        let driver = DriverHandle::new(asks, urgent, gauges, tickets);
+        let driver = DriverHandle::new(asks, urgent, gauges, tickets, MemoryBudget::default());
         tokio::spawn(LessorTask::new(store, driver, Duration::from_secs(7)).run());
         let (mut revoked, mut remembered) = (0, 0);
         while revoked == 0 || remembered == 0 {
@@ -325,7 +326,13 @@ mod tests {
         let (asks, _asks) = mpsc::channel(1);
         let (urgent, mut asked) = mpsc::channel(16);
         let gauges = Arc::new(Gauges::default());
-        let driver = DriverHandle::new(asks, urgent, Arc::clone(&gauges), RequestIds::new(MemberId(1), 0));
+        let driver = DriverHandle::new(
+            asks,
+            urgent,
+            Arc::clone(&gauges),
+            RequestIds::new(MemberId(1), 0),
+            MemoryBudget::default(),
+        );
         tokio::spawn(LessorTask::new(store.clone(), driver, Duration::from_secs(7)).run());
         let hour = Duration::from_secs(3_600);
         assert!(tokio::time::timeout(hour, asked.recv()).await.is_err(), "it follows");

@@ -7,6 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use detcd_core::memory::{Consumer, Shares};
 use detcd_io::boot::inspect::MemberPaths;
 use detcd_io::boot::options::{ClusterState, Recovery, StartOptions, cluster_of_one};
 use detcd_io::boot::url::Url;
@@ -21,7 +22,7 @@ use super::validate::{DEFAULT_CLUSTER, Invalid, retention};
 use super::{
     Browsers, Config, Data, Keepalive, Limits, PeerTimeouts, Raft, Refused, Sockets, Store, Urls, Warnings, Watch,
 };
-use super::{discovery, features, logging, tls, tokens};
+use super::{discovery, features, logging, memory, tls, tokens};
 use crate::flags::settings::Settings;
 use crate::flags::table::Support;
 use crate::flags::value::is_default;
@@ -55,6 +56,7 @@ pub fn build(
     let asked = asked(settings, advertise_peer.clone());
     let data = data(settings, &asked.name, lines);
     let tls = tls::build(settings, &data.places.data_dir);
+    let memory = memory::build(settings, &open, lines)?;
     Ok(Config {
         asked,
         data,
@@ -83,6 +85,7 @@ pub fn build(
                 0 => QUOTA_BYTES,
                 bytes => bytes,
             },
+            memory,
             keepalive: keepalive(settings),
             browsers: Browsers {
                 origins: settings.texts("cors").to_vec(),
@@ -90,7 +93,7 @@ pub fn build(
             },
             json_gateway: settings.switch("enable-grpc-gateway"),
         },
-        store: store(settings)?,
+        store: store(settings, &memory)?,
         watch: watch(settings, lines),
         logging,
         warnings: warnings(settings),
@@ -212,13 +215,14 @@ fn warnings(settings: &Settings) -> Warnings {
     Warnings { apply: duration(settings, "warning-apply-duration"), unary_request, extensive_metrics }
 }
 
-fn store(settings: &Settings) -> Result<Store, Refused> {
+fn store(settings: &Settings, memory: &Shares) -> Result<Store, Refused> {
     let interval = settings.nanos("backend-batch-interval").unsigned_abs();
     let limit = settings.signed("backend-batch-limit").unsigned_abs();
     Ok(Store {
         batch_interval: if interval == 0 { Duration::from_millis(100) } else { Duration::from_nanos(interval) },
         batch_ops_max: if limit == 0 { 10_000 } else { limit },
-        overlay_max: OverlayMax::default(),
+        // Half of the share: the backend copies the rows while it commits them.
+        overlay_max: OverlayMax { bytes: memory.get(Consumer::Apply) / 2, ..OverlayMax::default() },
         apply_turn: ApplyBudget::default(),
         sweeps: sweeps(settings),
         copy_chunk: Chunk::USUAL,

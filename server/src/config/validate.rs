@@ -105,6 +105,9 @@ pub enum Invalid {
         /// Milliseconds.
         heartbeat: u64,
     },
+    /// A memory budget that is no size, or too small.
+    #[error("--memory-budget {0:?} must be a size of at least 64MiB, such as 512MiB or 4GiB, or 0 for the default")]
+    MemoryBudget(String),
     /// Elections that never come.
     #[error("--election-timeout[{0}ms] is too long, and should be set less than 50000ms")]
     ElectionLong(u64),

@@ -1,4 +1,4 @@
-//! Every flag of etcd 3.7, one row each: its name, its kind, its default, and whether detcd does something with it yet.
+//! Every flag of etcd 3.7 and of detcd, one row each: its name, its kind, its default, and whether detcd does something with it yet.
 //!
 //! Invariant: the table is complete, so a flag that is not in it is not a flag of etcd. What a row says is what the binary answers, and what
 //! docs/compatibility.md tells (a test compares them): `later` is accepted at its default and refused by name otherwise, since an option that
@@ -275,6 +275,7 @@ pub const FLAGS: &[Flag] = &[
     no_effect("downgrade-check-time", Duration, "5s", Tuning, "a downgrade is over when no member of 3.7 is left, so an older one finds that out"),
     built("warning-apply-duration", Duration, "100ms", Tuning, "an apply that takes longer is logged"),
     built("warning-unary-request-duration", Duration, "300ms", Tuning, "a request that takes longer is logged; 0 means 300ms"),
+    built("memory-budget", Text, "", Tuning, "memory for requests, responses, watches and the Raft log, such as 4GiB; by default half of the cgroup limit or of the machine's memory"),
     built("memory-mlock", Bool, "false", Tuning, "keep the process in memory"),
     built("bootstrap-defrag-threshold-megabytes", Uint, "0", Tuning, "defragment after a start if it frees as much; 0 for never"),
     built("max-learners", Int, "1", Tuning, "most learners of a cluster; the same for all members"),
@@ -312,7 +313,7 @@ mod tests {
     fn names_variables_and_keys_are_told_apart() {
         let mut names: Vec<&str> = FLAGS.iter().map(|flag| flag.name).collect();
         let mut keys: Vec<&str> = FLAGS.iter().filter_map(|flag| flag.yaml).collect();
-        assert_eq!((names.len(), keys.len()), (128, 106));
+        assert_eq!((names.len(), keys.len()), (129, 107));
         names.sort_unstable();
         keys.sort_unstable();
         assert!(names.windows(2).all(|pair| pair[0] != pair[1]));

@@ -19,6 +19,10 @@ var Missing = []string{
 // Own are families of detcd that etcd does not have.
 var Own = []string{
 	"etcd_bootstrap_ready_seconds",
+	"etcd_server_memory_budget_bytes",
+	"etcd_server_memory_used_bytes",
+	"etcd_server_memory_peak_bytes",
+	"etcd_server_memory_refusals_total",
 	"etcd_disk_unsafe_no_fsync",
 	"etcd_bootstrap_errors_total",
 	"etcd_discovery_token_reuse_total",

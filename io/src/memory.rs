@@ -1,0 +1,244 @@
+//! The member's memory budget at run time: what each consumer holds, and admission against its share.
+//!
+//! A [`Charge`] lives as long as the memory that it stands for. The shares are [`detcd_core::memory::Shares`].
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+
+pub use detcd_core::memory::{Consumer, Shares};
+use tokio::sync::Notify;
+
+/// The accounts of one member. Clones share them.
+#[derive(Clone, Debug)]
+pub struct MemoryBudget {
+    accounts: Arc<[Arc<Account>; Consumer::ALL.len()]>,
+}
+
+#[derive(Debug, Default)]
+struct Account {
+    limit: usize,
+    used: AtomicUsize,
+    peak: AtomicUsize,
+    refusals: AtomicU64,
+    waiters: AtomicUsize,
+    released: Notify,
+}
+
+/// How much of a share a charge may fill.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Priority {
+    /// All of it.
+    High,
+    /// Seven eighths, so that large or slow clients never block small requests.
+    Low,
+}
+
+/// Bytes that one owner holds of a consumer's share. Dropping it releases them.
+#[derive(Debug)]
+pub struct Charge {
+    account: Arc<Account>,
+    bytes: usize,
+}
+
+impl Default for MemoryBudget {
+    fn default() -> Self {
+        Self::new(Shares::default())
+    }
+}
+
+impl MemoryBudget {
+    /// A budget of which nothing is used.
+    #[must_use]
+    pub fn new(shares: Shares) -> Self {
+        let account = |consumer| Arc::new(Account { limit: shares.get(consumer), ..Account::default() });
+        Self { accounts: Arc::new(Consumer::ALL.map(account)) }
+    }
+
+    fn account(&self, consumer: Consumer) -> &Arc<Account> {
+        &self.accounts[consumer as usize]
+    }
+
+    /// The consumer's share in bytes.
+    #[must_use]
+    pub fn limit(&self, consumer: Consumer) -> usize {
+        self.account(consumer).limit
+    }
+
+    /// The bytes that the consumer holds.
+    #[must_use]
+    pub fn used(&self, consumer: Consumer) -> usize {
+        self.account(consumer).used.load(Relaxed)
+    }
+
+    /// The most bytes that the consumer has held since the start.
+    #[must_use]
+    pub fn peak(&self, consumer: Consumer) -> usize {
+        self.account(consumer).peak.load(Relaxed)
+    }
+
+    /// How many tasks wait for the consumer's share.
+    #[must_use]
+    pub fn waiters(&self, consumer: Consumer) -> usize {
+        self.account(consumer).waiters.load(Relaxed)
+    }
+
+    /// How many requests were refused because the consumer's share was exhausted.
+    #[must_use]
+    pub fn refusals(&self, consumer: Consumer) -> u64 {
+        self.account(consumer).refusals.load(Relaxed)
+    }
+
+    /// Counts such a refusal.
+    pub fn count_refusal(&self, consumer: Consumer) {
+        self.account(consumer).refusals.fetch_add(1, Relaxed);
+    }
+
+    /// Reports the usage of a consumer that enforces its own limit and holds no charges.
+    pub fn record(&self, consumer: Consumer, bytes: usize) {
+        let account = self.account(consumer);
+        account.used.store(bytes, Relaxed);
+        account.note_peak(bytes);
+    }
+
+    /// A charge of zero bytes, to be grown.
+    #[must_use]
+    pub fn open(&self, consumer: Consumer) -> Charge {
+        Charge { account: Arc::clone(self.account(consumer)), bytes: 0 }
+    }
+
+    /// Charges `bytes` if they fit now. More than the share is charged as the whole share, so it fits when it is alone.
+    #[must_use]
+    pub fn try_charge(&self, consumer: Consumer, bytes: usize) -> Option<Charge> {
+        let mut charge = self.open(consumer);
+        charge.try_grow(bytes.min(self.limit(consumer)), Priority::High).then_some(charge)
+    }
+
+    /// As [`Self::try_charge`], but waits until the bytes fit.
+    pub async fn charge(&self, consumer: Consumer, bytes: usize) -> Charge {
+        let mut charge = self.open(consumer);
+        charge.grow(bytes.min(self.limit(consumer)), Priority::High).await;
+        charge
+    }
+}
+
+impl Account {
+    fn note_peak(&self, used: usize) {
+        // The load spares the common case a write to a shared cache line.
+        if self.peak.load(Relaxed) < used {
+            self.peak.fetch_max(used, Relaxed);
+        }
+    }
+}
+
+/// Counts a waiting task, also if it is cancelled.
+struct Waiter<'a>(&'a Account);
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.0.waiters.fetch_sub(1, SeqCst);
+    }
+}
+
+impl Charge {
+    /// The bytes that it holds.
+    #[must_use]
+    pub const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// The most that all charges of this priority may hold together.
+    #[must_use]
+    pub fn limit(&self, priority: Priority) -> usize {
+        match priority {
+            Priority::High => self.account.limit,
+            Priority::Low => self.account.limit - self.account.limit / 8,
+        }
+    }
+
+    /// Adds `bytes` if they fit now.
+    #[must_use]
+    pub fn try_grow(&mut self, bytes: usize, priority: Priority) -> bool {
+        let limit = self.limit(priority);
+        let add = |used: usize| used.checked_add(bytes).filter(|sum| *sum <= limit);
+        let Ok(before) = self.account.used.fetch_update(SeqCst, SeqCst, add) else { return bytes == 0 };
+        self.account.note_peak(before + bytes);
+        self.bytes += bytes;
+        true
+    }
+
+    /// Adds `bytes`, and waits until they fit. The caller sets the timeout.
+    pub async fn grow(&mut self, bytes: usize, priority: Priority) {
+        if self.try_grow(bytes, priority) {
+            return;
+        }
+        let account = Arc::clone(&self.account);
+        account.waiters.fetch_add(1, SeqCst);
+        let _waiter = Waiter(&account);
+        loop {
+            // Created before the attempt, so that a release in between is not missed.
+            let released = account.released.notified();
+            if self.try_grow(bytes, priority) {
+                return;
+            }
+            released.await;
+        }
+    }
+
+    /// Releases all but `bytes`.
+    pub fn shrink_to(&mut self, bytes: usize) {
+        if self.bytes <= bytes {
+            return;
+        }
+        self.account.used.fetch_sub(self.bytes - bytes, SeqCst);
+        self.bytes = bytes;
+        if self.account.waiters.load(SeqCst) > 0 {
+            self.account.released.notify_waiters();
+        }
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.shrink_to(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::task::{Context, Waker};
+
+    use super::*;
+
+    const REQUESTS: Consumer = Consumer::Requests;
+
+    fn budget() -> MemoryBudget {
+        MemoryBudget::new(Shares::default().with(REQUESTS, 800))
+    }
+
+    #[test]
+    fn low_priority_leaves_an_eighth_and_other_consumers_are_unaffected() {
+        let budget = budget();
+        let mut low = budget.open(REQUESTS);
+        assert!(low.try_grow(700, Priority::Low) && !low.try_grow(1, Priority::Low));
+        let high = budget.try_charge(REQUESTS, 100);
+        assert!(high.is_some() && budget.try_charge(REQUESTS, 1).is_none());
+        assert!(budget.try_charge(Consumer::Probes, 1).is_some());
+        drop((low, high));
+        assert_eq!((budget.used(REQUESTS), budget.peak(REQUESTS)), (0, 800));
+    }
+
+    #[test]
+    fn an_oversized_charge_waits_until_it_is_alone() {
+        let budget = budget();
+        let small = budget.try_charge(REQUESTS, 1);
+        let (mut large, mut context) = (pin!(budget.charge(REQUESTS, 5_000)), Context::from_waker(Waker::noop()));
+        assert!(large.as_mut().poll(&mut context).is_pending());
+        assert_eq!(budget.waiters(REQUESTS), 1);
+        drop(small);
+        let charged = large.as_mut().poll(&mut context);
+        assert!(charged.is_ready());
+        assert_eq!((budget.used(REQUESTS), budget.waiters(REQUESTS)), (800, 0));
+    }
+}
