@@ -2,9 +2,10 @@
 //!
 //! Paths, bodies and status codes are etcd's (`docs/protocol/http.md`). A gRPC request to a method that does not exist is answered in gRPC's way.
 //!
-//! Beside this file: [`access`] (which pages and hosts may ask), [`paths`] (what is answered before a path is looked up), [`status_page`], [`vars`] (`/debug/vars`).
+//! Beside this file: [`access`] (which pages and hosts may ask), [`invalid_grpc`], [`paths`] (what is answered before a path is looked up), [`status_page`], [`vars`] (`/debug/vars`).
 
 pub(crate) mod access;
+mod invalid_grpc;
 pub(crate) mod paths;
 mod status_page;
 mod vars;
@@ -16,7 +17,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::{self, RawQuery, State};
 use axum::http::header::{ALLOW, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
-use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
+use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use axum::middleware::{self, Next};
 use axum::routing::{any, get};
 use detcd_core::command::{AlarmKind, RangeRequest};
@@ -59,17 +60,21 @@ pub(crate) fn client_router<B: Backend>(
     (access, optional): (Arc<Access>, Router),
     grpc: Option<Arc<GrpcServices>>,
 ) -> Router {
+    let serves_grpc = grpc.is_some();
     http_paths(Client { member, metrics })
         .merge(optional)
         .fallback(async move |request: Request<Body>| {
             let is_meant_for_grpc = |grpc: &Arc<GrpcServices>| grpc.has(request.uri().path());
-            if request.version() == Version::HTTP_2 && grpc.as_ref().is_some_and(is_meant_for_grpc) {
-                return no_grpc(request).await;
+            if access::belongs_to_grpc(&request) && grpc.as_ref().is_some_and(is_meant_for_grpc) {
+                return invalid_grpc::on_grpc_port(&request);
             }
             no_path().await
         })
         .layer(middleware::from_fn(move |request: Request<Body>, next| {
-            let admitted = access.admit(&request);
+            let admitted = match serves_grpc && invalid_grpc::claims_grpc(&request) {
+                true => Err(Box::new(invalid_grpc::on_shared_port(&request))),
+                false => access.admit(&request),
+            };
             async move {
                 match admitted {
                     Ok(cors) => cors.on(answered_early(request, next, Port::Client).await),
@@ -93,14 +98,7 @@ pub(crate) fn profiler_router() -> Router {
 
 /// What a port has besides gRPC whose HTTP paths are on ports of their own.
 pub(crate) fn no_router() -> Router {
-    Router::new().fallback(no_grpc)
-}
-
-/// Says what gRPC's Go server says of a request that is none of its own.
-async fn no_grpc(request: Request<Body>) -> Response<Body> {
-    let kind = request.headers().get(CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
-    let kind = String::from_utf8_lossy(kind);
-    text(StatusCode::UNSUPPORTED_MEDIA_TYPE, format!("invalid gRPC request content-type {kind:?}\n"))
+    Router::new().fallback(async |request: Request<Body>| invalid_grpc::on_grpc_port(&request))
 }
 
 /// What a port has that was asked for with `--listen-metrics-urls`.

@@ -43,15 +43,15 @@ struct Named {
     call: Box<dyn Fn(Request<Body>) -> Called + Send + Sync>,
 }
 
-/// Whether it is a request of gRPC. No page in a browser can send one to another origin.
+/// Whether this is a valid gRPC request. A browser page cannot send one to another origin.
 pub(crate) fn is_grpc<B>(request: &Request<B>) -> bool {
-    request.version() == Version::HTTP_2 && has_type_of_grpc(request)
+    request.version() == Version::HTTP_2 && request.method() == http::Method::POST && has_type_of_grpc(request)
 }
 
-/// Whether it says so of its body.
+/// Whether the content type is `application/grpc`, alone or followed by `+` or `;`, as grpc-go requires.
 pub(crate) fn has_type_of_grpc<B>(request: &Request<B>) -> bool {
-    let kind = request.headers().get(CONTENT_TYPE);
-    kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+    let rest = request.headers().get(CONTENT_TYPE).and_then(|kind| kind.as_bytes().strip_prefix(b"application/grpc"));
+    matches!(rest, Some([] | [b'+' | b';', ..]))
 }
 
 impl GrpcServices {

@@ -172,13 +172,31 @@ async fn only_grpc_reaches_the_services() {
     }
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://127.0.0.1:{}", home.client_port)).unwrap();
     let channel = endpoint.connect().await.unwrap();
-    let post = |path: &str, kind: &str| {
+    let send = |method: &str, path: &str, kind: &str| {
         let body = tonic::body::Body::new(http_body_util::Full::new(bytes::Bytes::from_static(put)));
-        let request = http::Request::post(path).header("content-type", kind).body(body).unwrap();
-        tower::ServiceExt::oneshot(channel.clone(), request)
+        let request = http::Request::builder().method(method).uri(path).header("content-type", kind);
+        tower::ServiceExt::oneshot(channel.clone(), request.body(body).unwrap())
     };
-    assert_eq!(post("/etcdserverpb.KV/Put", "text/plain").await.unwrap().status(), 415);
-    let unknown = post("/etcdserverpb.Nothing/Put", "application/grpc").await.unwrap();
+    // The responses are those of etcd 3.7.4.
+    for method in ["GET", "PUT", "DELETE", "OPTIONS"] {
+        let response = send(method, "/etcdserverpb.KV/Put", "application/grpc").await.unwrap();
+        assert_eq!(response.status(), 405, "{method}");
+        let status = tonic::Status::from_header_map(response.headers()).unwrap();
+        let expected = format!("Received a HEADERS frame with :method {method:?} which should be POST");
+        assert_eq!((status.code(), status.message()), (Code::Internal, &*expected));
+    }
+    for kind in ["text/plain", "application/grpc-web", "application/grpcx", "Application/grpc"] {
+        let response = send("POST", "/etcdserverpb.KV/Put", kind).await.unwrap();
+        assert_eq!(response.status(), 415, "{kind}");
+        let status = tonic::Status::from_header_map(response.headers()).unwrap();
+        let expected = format!("invalid gRPC request content-type {kind:?}");
+        assert_eq!((status.code(), status.message()), (Code::InvalidArgument, &*expected));
+    }
+    for kind in ["application/grpc+proto", "application/grpc+", "application/grpc;charset=utf-8"] {
+        let response = send("POST", "/etcdserverpb.KV/Range", kind).await.unwrap();
+        assert_eq!(response.status(), 200, "{kind}");
+    }
+    let unknown = send("POST", "/etcdserverpb.Nothing/Put", "application/grpc").await.unwrap();
     let status = tonic::Status::from_header_map(unknown.headers()).unwrap();
     assert_eq!((status.code(), status.message()), (Code::Unimplemented, "unknown service etcdserverpb.Nothing"));
     let range = client.range(pb::RangeRequest { key: "csrf".into(), ..Default::default() }).await.unwrap();
