@@ -102,6 +102,8 @@ pub enum Mutant {
     SerializableBehind,
     /// Whoever looks at a lease is not told of its last key.
     LastKeyUntold,
+    /// A lease grant or revoke returns the store's current revision instead of the one at which it was applied.
+    LeaseHeaderCurrent,
     /// A key stays attached to its lease when it is written without one.
     AttachmentKept,
     /// A revocation holds in any term, whoever leads in it (etcd issue 15247).

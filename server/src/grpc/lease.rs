@@ -4,6 +4,7 @@ use detcd_core::apply::permit::Action;
 use detcd_core::ids::LeaseId;
 use detcd_core::reply::Reply;
 use detcd_io::codec::entry::Field;
+use detcd_io::mutants::mutated;
 use detcd_io::store::backend::Backend;
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::etcdserverpb::lease_server::Lease;
@@ -32,11 +33,21 @@ impl<B: Backend> LeaseService<B> {
         Self { member }
     }
 
-    /// Takes a request through the log, for somebody who has a name.
-    async fn apply(&self, caller: &Caller, field: Field, message: &impl prost::Message) -> Result<Reply, Status> {
+    /// Proposes a request for an authenticated caller. The header has the revision at which the entry was applied:
+    /// clients take a revoke's header for the revision of its deletes.
+    async fn apply(
+        &self,
+        caller: &Caller,
+        field: Field,
+        message: &impl prost::Message,
+    ) -> Result<(Option<pb::ResponseHeader>, Reply), Status> {
         let _known = self.member.permit(caller, Action::BeKnown).await?;
         let answer = self.member.propose(caller, field, message).await?;
-        answer.reply.map_err(|why| status::status(status::rejected(why)))
+        let reply = answer.reply.map_err(|why| status::status(status::rejected(why)))?;
+        if mutated!(LeaseHeaderCurrent) {
+            return Ok((self.header(), reply));
+        }
+        Ok((Some(self.member.header(answer.revision)), reply))
     }
 
     /// Grants a lease to `caller`.
@@ -49,14 +60,13 @@ impl<B: Backend> LeaseService<B> {
         if request.id == 0 {
             request.id = self.fresh_id();
         }
-        let reply = self.apply(caller, Field::LeaseGrant, &request).await?;
+        let (header, reply) = self.apply(caller, Field::LeaseGrant, &request).await?;
         let Reply::LeaseGrant(granted) = reply else { unreachable!("a grant is answered by one, not by {reply:?}") };
         self.member.recheck_quota(Cost::LEASE).await?;
-        let header = self.header();
         Ok(pb::LeaseGrantResponse { header, id: granted.id.0, ttl: granted.ttl, error: String::new() })
     }
 
-    /// A header with the present revision.
+    /// A header with the current revision, for requests that do not go through the Raft log.
     fn header(&self) -> Option<pb::ResponseHeader> {
         header(&self.member)
     }
@@ -91,8 +101,8 @@ impl<B: Backend> Lease for LeaseService<B> {
         request: Request<pb::LeaseRevokeRequest>,
     ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
-        self.apply(&caller, Field::LeaseRevoke, request.get_ref()).await?;
-        respond(pb::LeaseRevokeResponse { header: self.header() })
+        let (header, _) = self.apply(&caller, Field::LeaseRevoke, request.get_ref()).await?;
+        respond(pb::LeaseRevokeResponse { header })
     }
 
     type LeaseKeepAliveStream = ReceiverStream<Result<pb::LeaseKeepAliveResponse, Status>>;

@@ -227,3 +227,44 @@ async fn lease_requests_get_etcds_errors() {
     let refused = kv.put(put).await.unwrap_err();
     assert_eq!((refused.code(), refused.message()), (Code::NotFound, "etcdserver: requested lease not found"));
 }
+
+/// Puts with `lease` until it exists, and returns the revision of the first put that succeeds.
+async fn first_put_with(mut kv: KvClient<Channel>, lease: i64) -> i64 {
+    loop {
+        match kv.put(pb::PutRequest { key: "leased".into(), lease, ..Default::default() }).await {
+            Ok(response) => return response.into_inner().header.unwrap().revision,
+            Err(status) => assert_eq!(status.code(), Code::NotFound),
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn grant_and_revoke_headers_have_the_applied_revision_under_concurrent_writes() {
+    let directory = tempfile::tempdir().unwrap();
+    let home = Home::new(directory.path());
+    let (_member, mut kv) = home.start().await;
+    let mut client = leases(&home).await;
+    let mut writers = tokio::task::JoinSet::new();
+    for mut kv in std::iter::repeat_n(kv.clone(), 8) {
+        writers.spawn(async move {
+            loop {
+                attach(&mut kv, "background", 0).await;
+            }
+        });
+    }
+    for id in 1..=40 {
+        let racers: Vec<_> = (0..4).map(|_| tokio::spawn(first_put_with(kv.clone(), id))).collect();
+        tokio::task::yield_now().await;
+        let granted = grant(&mut client, id, 600).await.header.unwrap().revision;
+        for racer in racers {
+            let put = racer.await.unwrap();
+            assert!(granted < put, "lease {id} was granted at revision {granted}, but used by the put of {put}");
+        }
+        let revoked = client.lease_revoke(pb::LeaseRevokeRequest { id }).await.unwrap().into_inner();
+        let revoked = revoked.header.unwrap().revision;
+        for (revision, count) in [(revoked - 1, 1), (revoked, 0)] {
+            let range = kv.range(pb::RangeRequest { key: "leased".into(), revision, ..Default::default() });
+            assert_eq!(range.await.unwrap().into_inner().count, count, "lease {id} was revoked at {revoked}");
+        }
+    }
+}
