@@ -26,6 +26,8 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use crate::fault::Fault;
+
 pub use memory::{MemoryDisk, MemoryFile};
 pub(crate) use real::allocate;
 pub use real::{RealDisk, RealFile};
@@ -178,15 +180,23 @@ pub async fn read_all<D: Disk>(disk: &D, path: &Path, bytes_max: u64) -> io::Res
 /// Writes a file whole or not at all: under a temporary name, synced, renamed, and the directory synced.
 ///
 /// A left-over temporary file starts with `tmp`, as etcd's do, and may be removed at any start.
-pub async fn write_whole<D: Disk>(disk: &D, dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let staged = dir.join(format!("tmp.{name}"));
-    let file = disk.open(&staged, Access::WriteOrCreate).await?;
-    file.set_size(0).await?;
-    file.write_all_at(bytes, 0).await?;
-    file.sync_all().await?;
-    drop(file);
-    disk.rename(&staged, &dir.join(name)).await?;
-    disk.sync_dir(dir).await
+pub async fn write_whole<D: Disk>(disk: &D, dir: &Path, name: &str, bytes: &[u8]) -> Result<(), Fault> {
+    let (staged, path) = (dir.join(format!("tmp.{name}")), dir.join(name));
+    let written = async {
+        let file = disk.open(&staged, Access::WriteOrCreate).await.map_err(Fault::disk("create", &path))?;
+        file.set_size(0).await.map_err(Fault::disk("truncate", &path))?;
+        file.write_all_at(bytes, 0).await.map_err(Fault::disk("write", &path))?;
+        file.sync_all().await.map_err(Fault::disk("sync", &path))?;
+        drop(file);
+        disk.rename(&staged, &path).await.map_err(Fault::disk("rename", &staged))
+    };
+    if let Err(fault) = written.await {
+        if fault.is_no_room() {
+            let _ = disk.remove_file(&staged).await;
+        }
+        return Err(fault);
+    }
+    disk.sync_dir(dir).await.map_err(Fault::disk("sync", dir))
 }
 
 /// Whether there is anything of that name.

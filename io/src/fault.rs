@@ -183,10 +183,11 @@ impl Fault {
         move |source| Self::Disk { path: path.to_owned(), op, source }
     }
 
-    /// Whether there was no room on the disk.
+    /// Whether an allocation failed because the disk is full. A failed fsync never counts, whatever its error: the
+    /// kernel may have dropped the pages.
     #[must_use]
     pub fn is_no_room(&self) -> bool {
-        matches!(self, Self::Disk { source, .. } if Obstacle::of(source) == Some(Obstacle::NoRoom))
+        matches!(self, Self::Disk { op, source, .. } if *op != "sync" && Obstacle::of(source) == Some(Obstacle::NoRoom))
     }
 }
 
@@ -202,7 +203,8 @@ mod tests {
         assert_eq!(fault.to_string(), "entry 7 of term 2 of the log cannot be read: no command");
         let fault = Fault::disk("sync", Path::new("a/b.wal"))(io::Error::from(io::ErrorKind::StorageFull));
         assert!(fault.to_string().starts_with("cannot sync a/b.wal: "));
-        assert!(fault.is_no_room());
+        assert!(!fault.is_no_room(), "a failed fsync is not recoverable");
+        assert!(Fault::disk("preallocate", Path::new("a"))(io::ErrorKind::StorageFull.into()).is_no_room());
         assert!(!Fault::Locked { path: "a".into() }.is_no_room());
     }
 

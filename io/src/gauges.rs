@@ -1,6 +1,6 @@
 //! Facts and counters of a running member, written by the driver and read by anybody at any time.
 
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use detcd_core::ids::{Index, MemberId, Term};
@@ -8,6 +8,7 @@ use detcd_core::raft::Raft;
 use tokio::sync::Notify;
 
 use crate::clock::Instant;
+use crate::wal::DiskSpace;
 
 /// Facts about the member that anybody may read at any time, each on its own.
 #[derive(Debug, Default)]
@@ -21,7 +22,7 @@ pub struct Gauges {
     applied: AtomicU64,
     applied_term: AtomicU64,
     leading: Leading,
-    no_room: AtomicBool,
+    disk_space: AtomicU8,
     counted: DriverCounters,
 }
 
@@ -112,9 +113,13 @@ impl Gauges {
     pub fn applied_term(&self) -> Term {
         Term(self.applied_term.load(Ordering::Relaxed))
     }
-    /// Whether the disk is too full for proposals.
+    /// Whether the disk is full, so that requests that add data are refused.
     pub fn no_room(&self) -> bool {
-        self.no_room.load(Ordering::Relaxed)
+        self.disk_space.load(Ordering::Relaxed) != DiskSpace::Enough as u8
+    }
+    /// Whether the reserve is used up, too, so that no entries are accepted.
+    pub fn is_reserve_exhausted(&self) -> bool {
+        self.disk_space.load(Ordering::Relaxed) == DiskSpace::Exhausted as u8
     }
     /// What is counted.
     pub const fn counted(&self) -> &DriverCounters {
@@ -149,7 +154,7 @@ impl Gauges {
         self.applied.store(index.0, Ordering::Relaxed);
         self.applied_term.store(term.0, Ordering::Relaxed);
     }
-    pub(crate) fn tell_room(&self, no_room: bool) {
-        self.no_room.store(no_room, Ordering::Relaxed);
+    pub(crate) fn tell_room(&self, space: DiskSpace) {
+        self.disk_space.store(space as u8, Ordering::Relaxed);
     }
 }

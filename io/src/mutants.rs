@@ -18,6 +18,8 @@ pub enum Mutant {
     SyncErrorRetried,
     /// The directory is not synced when a new log file gets its name.
     CutWithoutDirSync,
+    /// WAL records are written without allocating their space first.
+    WalWriteNotAllocated,
     /// A log that was found is relied on without syncing its names.
     NamesNotSettled,
     /// A record at the log's end is taken although its checksum is wrong.

@@ -94,9 +94,7 @@ pub fn decode(bytes: Vec<u8>) -> Result<Snapshot, Damage> {
 
 /// Writes a snapshot and makes it durable, its name included. Only then may the log's mark be written.
 pub async fn save<D: Disk>(disk: &D, dir: &Path, snapshot: &Snapshot) -> Result<(), Fault> {
-    let name = file_name(snapshot.mark);
-    let written = write_whole(disk, dir, &name, &encode(snapshot)).await;
-    written.map_err(Fault::disk("write", &dir.join(name)))
+    write_whole(disk, dir, &file_name(snapshot.mark), &encode(snapshot)).await
 }
 
 /// Removes all but the newest `keep_max` snapshots. A file that comes back after a power cut is removed by the next call.

@@ -88,7 +88,7 @@ fn the_next_file_is_durable_before_it_is_written_to() {
     ready(wal.prepare()).unwrap();
     assert_eq!(disk.calls()[0], "create m/wal/1.tmp", "the two names take turns");
     ready(wal.close()).unwrap();
-    assert_eq!(disk.calls(), ["sync data m/wal/0.tmp", "remove m/wal/1.tmp"]);
+    assert_eq!(disk.calls(), ["sync data m/wal/0.tmp"], "the next segment stays as a reserve");
 }
 
 #[test]

@@ -47,6 +47,7 @@ fn run(wal: Wal<MemoryDisk>, batches: Vec<Batch>) -> Vec<String> {
             Report::Persisted { writes } => format!("persisted {writes}"),
             Report::Marked { index } => format!("marked {index}"),
             Report::Room(DiskSpace::None) => "no room".to_owned(),
+            Report::Room(DiskSpace::Exhausted) => "exhausted".to_owned(),
             Report::Room(DiskSpace::Enough) => "room".to_owned(),
             Report::Failed(Fault::Disk { op, .. }) => format!("failed {op}"),
             Report::Failed(other) => format!("failed: {other}"),
@@ -92,6 +93,50 @@ fn a_failure_before_the_first_batch_is_the_last_thing_too() {
     ready(disk.create_dir_all(&dir().join("0.tmp"))).unwrap();
     assert_eq!(run(wal, vec![batch(1..=3)]), ["failed create"]);
     assert!(ready(read(&disk, dir(), LogPosition::ZERO)).unwrap().entries.is_empty());
+}
+
+#[test]
+fn writes_beyond_the_allocated_space_wait_in_order_and_resume() {
+    let disk = MemoryDisk::new();
+    let (batches, batch_receiver) = mpsc::channel(1);
+    let (report_sender, mut reports) = mpsc::channel(10);
+    let mut writer = Box::pin(Writer::new(new_log(&disk), batch_receiver, report_sender).run());
+    let mut send = |batch| {
+        batches.try_send(batch).unwrap();
+        assert!(writer.as_mut().poll(&mut std::task::Context::from_waker(std::task::Waker::noop())).is_pending());
+        let (mut persisted, mut space) = (0, None);
+        while let Ok(report) = reports.try_recv() {
+            match report {
+                Report::Persisted { writes } => persisted += writes,
+                Report::Room(room) => space = Some(room),
+                other => panic!("{other:?}"),
+            }
+        }
+        (persisted, space)
+    };
+    assert_eq!(send(batch(1..=1)), (1, None));
+    disk.limit_allocation(Some(0));
+    let (persisted, space) = send(batch(2..=300));
+    assert_eq!(space, Some(DiskSpace::Exhausted));
+    let segments = ready(detcd_io::wal::names(&disk, dir())).unwrap();
+    assert_eq!(segments.len(), 2, "the preallocated segment is used");
+    for name in segments {
+        assert!(disk.bytes(&dir().join(name.to_string())).unwrap().len() <= 4096, "{name} grew on a full disk");
+    }
+    assert_eq!(send(batch(301..=301)), (0, None), "a later write does not overtake");
+    disk.limit_allocation(None);
+    assert_eq!(send(Batch::default()), (300 - persisted, Some(DiskSpace::Enough)));
+    assert_eq!(ready(read(&disk, dir(), LogPosition::ZERO)).unwrap().entries.len(), 301);
+}
+
+#[test]
+fn a_start_on_a_full_disk_keeps_the_preallocated_segment() {
+    let disk = MemoryDisk::new();
+    assert_eq!(run(new_log(&disk), vec![batch(1..=80)]), ["persisted 80"]);
+    disk.limit_allocation(Some(0));
+    let options = Options { segment_bytes: 4096, ..Options::new(dir()) };
+    let (wal, _) = ready(Wal::open(disk.clone(), options, LogPosition::ZERO)).unwrap();
+    assert_eq!(run(wal, vec![batch(81..=81)]), ["persisted 1"]);
 }
 
 #[test]

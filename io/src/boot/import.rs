@@ -69,7 +69,7 @@ where
         }
     };
     let marker = source.identity();
-    write_whole(disk, &staged, MARKER, marker.as_bytes()).await.map_err(Fault::disk("write", &staged))?;
+    write_whole(disk, &staged, MARKER, marker.as_bytes()).await?;
     disk.rename(&staged, &places.store()).await.map_err(Fault::disk("rename", &staged))?;
     sync(disk, &places.member()).await?;
     let Imported { digest, keys, revision, applied } = imported;

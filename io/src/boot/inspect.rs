@@ -97,8 +97,12 @@ pub async fn claim<D: Disk>(disk: &D, places: &MemberPaths) -> Result<DataDirLoc
         if lock.lock().await.map_err(|error| (&path, error))? == Lock::Elsewhere {
             return Ok(None);
         }
-        disk.open(&touched, Access::WriteOrCreate).await.map_err(|error| (&places.data_dir, error))?;
-        disk.remove_file(&touched).await.map_err(|error| (&places.data_dir, error))?;
+        match disk.open(&touched, Access::WriteOrCreate).await {
+            // The probe is about permissions. A restart needs no new file.
+            Err(error) if Obstacle::of(&error) == Some(Obstacle::NoRoom) => {}
+            Err(error) => return Err((&places.data_dir, error)),
+            Ok(_) => disk.remove_file(&touched).await.map_err(|error| (&places.data_dir, error))?,
+        }
         Ok(Some(DataDirLock { _lock: lock }))
     };
     match claimed.await {

@@ -259,7 +259,8 @@ impl File for MemoryFile {
 
     async fn allocate(&self, size_bytes: u64) -> io::Result<()> {
         self.may_write()?;
-        if held(&self.tree).allocation_max.is_some_and(|bytes_max| size_bytes > bytes_max) {
+        let grows = (held(&self.content).bytes.len() as u64) < size_bytes;
+        if grows && held(&self.tree).allocation_max.is_some_and(|bytes_max| size_bytes > bytes_max) {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let mut content = held(&self.content);

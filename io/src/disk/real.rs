@@ -16,6 +16,8 @@ use super::{Access, Disk, File, Kind, Lock, Stat};
 
 const FILE_MODE: u32 = 0o600;
 const DIRECTORY_MODE: u32 = 0o700;
+/// Allocations from this size on are first compared with the free space of the file system.
+const CHECKED_BYTES_MIN: u64 = 16 << 20;
 
 /// The disk of this machine.
 #[derive(Clone, Copy, Debug, Default)]
@@ -171,12 +173,32 @@ impl File for RealFile {
     }
 }
 
-/// Makes a file at least this long, and takes the room for it now where the file system can.
+/// Extends a file to at least this length and allocates its blocks, where the file system can. A failure leaves the
+/// length as it was.
 pub(crate) fn allocate(file: &fs::File, size_bytes: u64) -> io::Result<()> {
-    if system::allocate(file, size_bytes)? == system::Answer::Unsupported && file.metadata()?.len() < size_bytes {
-        file.set_len(size_bytes)?;
+    let before = file.metadata()?;
+    // XFS requires free space for the whole range of an `fallocate`, even for the part that is already allocated.
+    let is_sparse = before.blocks() * 512 < before.len();
+    let start = if is_sparse { 0 } else { before.len() };
+    if size_bytes <= start {
+        return Ok(());
     }
-    Ok(())
+    // A doomed attempt would take all free blocks for a moment, and make other writes fail.
+    let missing = size_bytes.saturating_sub(before.len());
+    if CHECKED_BYTES_MIN <= missing && system::free_bytes(file).is_some_and(|free| free < missing) {
+        return Err(nix::errno::Errno::ENOSPC.into());
+    }
+    match system::allocate(file, start..size_bytes) {
+        Ok(system::Answer::Unsupported) if before.len() < size_bytes => file.set_len(size_bytes),
+        Ok(_) => Ok(()),
+        Err(error) => {
+            // ext4 keeps the blocks that it found before it ran out.
+            if before.len() < file.metadata()?.len() {
+                file.set_len(before.len())?;
+            }
+            Err(error)
+        }
+    }
 }
 
 /// What the standard library does not offer. etcd locks with open file description locks, which do not see `flock`: to keep an etcd
@@ -204,10 +226,20 @@ mod system {
         Unsupported,
     }
 
-    pub(super) fn allocate(file: &fs::File, size_bytes: u64) -> io::Result<Answer> {
-        let size = i64::try_from(size_bytes).map_err(|_| io::ErrorKind::FileTooLarge)?;
+    /// Upper bound on the space that can be allocated, if the file system reports one. Quotas are not included.
+    pub(super) fn free_bytes(file: &fs::File) -> Option<u64> {
+        let stat = nix::sys::statvfs::fstatvfs(file).ok().filter(|stat| 0 < stat.blocks())?;
+        // The owner stands for the user of this process. Only root may use the blocks that ext4 reserves.
+        let is_root = std::os::unix::fs::MetadataExt::uid(&file.metadata().ok()?) == 0;
+        let blocks = if is_root { stat.blocks_free() } else { stat.blocks_available() };
+        u64::try_from(u128::from(blocks) * u128::from(stat.fragment_size())).ok()
+    }
+
+    pub(super) fn allocate(file: &fs::File, range: Range<u64>) -> io::Result<Answer> {
+        let signed = |bytes| i64::try_from(bytes).map_err(|_| io::ErrorKind::FileTooLarge);
+        let (start, length) = (signed(range.start)?, signed(range.end - range.start)?);
         loop {
-            return match fallocate(file, FallocateFlags::empty(), 0, size) {
+            return match fallocate(file, FallocateFlags::empty(), start, length) {
                 Ok(()) => Ok(Answer::Done),
                 Err(Errno::EINTR) => continue,
                 Err(Errno::EOPNOTSUPP | Errno::ENOSYS) => Ok(Answer::Unsupported),
@@ -271,7 +303,11 @@ mod system {
         }
     }
 
-    pub(super) fn allocate(_: &fs::File, _: u64) -> io::Result<Answer> {
+    pub(super) fn free_bytes(_: &fs::File) -> Option<u64> {
+        None
+    }
+
+    pub(super) fn allocate(_: &fs::File, _: Range<u64>) -> io::Result<Answer> {
         Ok(Answer::Unsupported)
     }
 

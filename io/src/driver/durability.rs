@@ -45,12 +45,20 @@ pub(super) struct Durability<B> {
     pub(super) trimmed: Index,
     settings: Settings,
     batching: Batching,
-    log_room: DiskSpace,
-    /// When to ask the log writer for room again, while there is none.
-    room_due: Option<Instant>,
-    store_full: bool,
+    space: Space,
     flushes: Flushes,
     marking: Marking,
+}
+
+/// Disk space, as the WAL writer and the committer last reported it.
+#[derive(Debug, Default)]
+struct Space {
+    wal: DiskSpace,
+    store: DiskSpace,
+    /// When the WAL writer should retry its allocation, while it is short of space.
+    retry_at: Option<Instant>,
+    /// Whether a defragmentation uses the store's reserve, which the next WAL segment must not take.
+    is_lent: bool,
 }
 
 /// What goes to the committer next.
@@ -79,6 +87,10 @@ struct Flushes {
 #[derive(Debug)]
 struct Marking {
     state: MarkState,
+    /// The position at which the store is durable.
+    durable: Applied,
+    /// The index of the last installed snapshot. A second record of it would void the entries in between.
+    installed: Index,
     /// The cluster's version when it was last looked at.
     cluster_version: Option<Version>,
     /// One is due once the store is durable here, however few entries there are since the last.
@@ -112,6 +124,7 @@ impl Marking {
 impl<B: Backend> Durability<B> {
     pub(super) fn new(store: Store<B>, lines: WorkerQueues, settings: Settings) -> Self {
         let cluster_version = store.membership().cluster_version();
+        let (state, durable) = (MarkState::At(settings.marked), store.applied());
         Self {
             store,
             lines,
@@ -119,11 +132,9 @@ impl<B: Backend> Durability<B> {
             first_ask: None,
             trimmed: settings.marked,
             batching: Batching::Idle,
-            log_room: DiskSpace::Enough,
-            room_due: None,
-            store_full: false,
+            space: Space::default(),
             flushes: Flushes::default(),
-            marking: Marking { state: MarkState::At(settings.marked), cluster_version, due_from: None, written: None },
+            marking: Marking { state, durable, installed: Index::ZERO, cluster_version, due_from: None, written: None },
             settings,
         }
     }
@@ -147,9 +158,38 @@ impl<B: Backend> Durability<B> {
             || writes.iter().any(|write| write.sync == Sync::Required)
     }
 
-    /// Whether the disk has no room for more.
-    pub(super) fn is_full(&self) -> bool {
-        self.store_full || self.log_room == DiskSpace::None
+    /// The disk space left for entries. While the store cannot commit, they are accepted until the overlay is full.
+    pub(super) fn space(&self) -> DiskSpace {
+        let is_buffered = self.space.store == DiskSpace::Exhausted && self.has_room_to_apply();
+        self.space.wal.max(if is_buffered { DiskSpace::None } else { self.space.store })
+    }
+
+    /// Whether the WAL or the store waits for disk space, so that no snapshot could be installed.
+    pub(super) fn is_stalled(&self) -> bool {
+        self.space.wal.max(self.space.store) == DiskSpace::Exhausted
+    }
+
+    pub(super) const fn election_timeout(&self) -> Duration {
+        self.settings.election
+    }
+
+    fn set_space(&mut self, wal: DiskSpace, store: DiskSpace) {
+        let before = self.space.wal.max(self.space.store);
+        (self.space.wal, self.space.store) = (wal, store);
+        self.space.retry_at = (wal != DiskSpace::Enough).then(|| Instant::now() + ROOM_PAUSE);
+        if before == DiskSpace::Enough
+            && let MarkState::At(marked) = self.marking.state
+        {
+            // A snapshot record releases WAL segments beyond --max-wals.
+            self.marking.due_from = self.marking.due_from.max(Some(marked.next()));
+        }
+        let hint = "free space on the file system of the data directory or WAL directory; no restart is needed";
+        match wal.max(store) {
+            space if space == before => {}
+            DiskSpace::Enough => tracing::info!("the disk has free space again; accepting writes"),
+            DiskSpace::None => tracing::error!(?wal, ?store, hint, "the disk is full; refusing writes that add data"),
+            DiskSpace::Exhausted => tracing::error!(?wal, ?store, hint, "the disk is full and the reserve is used up"),
+        }
     }
 
     /// Entries that stay in memory for slow members.
@@ -195,6 +235,7 @@ impl<B: Backend> Durability<B> {
     /// It did, and is durable at `applied`, which is the log's newest mark.
     pub(super) fn on_installed(&mut self, applied: Index) {
         (self.batching, self.trimmed) = (Batching::Idle, applied);
+        (self.marking.durable, self.marking.installed) = (self.store.applied(), applied);
         if let MarkState::At(marked) = &mut self.marking.state {
             *marked = applied;
         }
@@ -207,7 +248,7 @@ impl<B: Backend> Durability<B> {
     pub(super) fn deadline(&self) -> Option<Instant> {
         // The committer's completion wakes the driver; until then there is nothing to be early for.
         let (_, committing) = self.store.open_batch();
-        [self.due().filter(|_| !committing), self.room_due].into_iter().flatten().min()
+        [self.due().filter(|_| !committing), self.space.retry_at].into_iter().flatten().min()
     }
 
     /// Takes a report of the log writer. Returns how many writes became durable.
@@ -218,13 +259,7 @@ impl<B: Backend> Durability<B> {
                 self.marking.state = MarkState::At(index);
                 self.try_job(Job::Purge { mark: index })?;
             }
-            Some(wal::Report::Room(room)) => {
-                self.log_room = room;
-                self.room_due = (room == DiskSpace::None).then(|| Instant::now() + ROOM_PAUSE);
-                if room == DiskSpace::None {
-                    tracing::error!("no room for the next WAL file; proposals are refused until there is");
-                }
-            }
+            Some(wal::Report::Room(wal)) => self.set_space(wal, self.space.store),
             Some(wal::Report::Failed(fault)) => return Err(fault),
             None => return Err(Fault::Gone("the log writer")),
         }
@@ -238,22 +273,20 @@ impl<B: Backend> Durability<B> {
                 if !mutated!(OverlayDroppedAtSeal) {
                     self.store.retire(size);
                 }
-                self.store_full = false;
+                self.marking.durable = applied;
                 for flushed in self.flushes.sealed.drain(..) {
                     let _ = flushed.send(());
                 }
                 let behind = mutated!(MarkBeforeStoreDurable);
                 self.consider_mark(if behind { self.store.applied() } else { applied })?;
             }
-            Some(Completion::StoreFull) => {
-                if !self.store_full {
-                    tracing::error!("no room for the store's next batch; proposals are refused until there is");
-                }
-                self.store_full = true;
-            }
+            Some(Completion::Space(store)) => self.set_space(self.space.wal, store),
+            Some(Completion::ReserveLent(is_lent)) => self.space.is_lent = is_lent,
             Some(Completion::Defragmented { size }) => self.store.tell_size(size),
-            // The next one is as far away as ever; until then the log is longer.
-            Some(Completion::NoRoomToSnapshot { index }) => self.marking.state = MarkState::At(index),
+            Some(Completion::NoRoomToSnapshot { index }) => {
+                self.marking.state = MarkState::At(index);
+                self.marking.due_from = self.marking.due_from.max(Some(index.next()));
+            }
             Some(Completion::Snapshotted { index }) => {
                 if let MarkState::Saving(marked) = std::mem::replace(&mut self.marking.state, MarkState::Marking) {
                     assert!(marked.mark.index == index, "one snapshot at a time");
@@ -275,10 +308,16 @@ impl<B: Backend> Durability<B> {
                 Err(TrySendError::Closed(())) => return Err(self.last_words_of_log_writer()),
             }
         }
-        if self.room_due.is_some_and(|due| due <= now) {
-            self.room_due = Some(now + ROOM_PAUSE);
-            // An empty batch asks the log writer to look again. A full queue of others does as well.
-            let _ = self.lines.log.try_send(wal::Batch::default());
+        if self.space.retry_at.is_some_and(|due| due <= now) {
+            self.space.retry_at = Some(now + ROOM_PAUSE);
+            if !self.space.is_lent || self.space.wal == DiskSpace::Exhausted {
+                // An empty batch makes the WAL writer retry. If its queue is full, the next attempt follows soon.
+                let _ = self.lines.log.try_send(wal::Batch::default());
+            }
+            // No commit may follow that would start the snapshot.
+            if self.batching == Batching::Idle {
+                self.consider_mark(self.marking.durable)?;
+            }
         }
         self.seal_if_due(raft, now)
     }
@@ -325,6 +364,9 @@ impl<B: Backend> Durability<B> {
     fn consider_mark(&mut self, applied: Applied) -> Result<(), Fault> {
         self.look_at_version();
         let MarkState::At(last) = self.marking.state else { return Ok(()) };
+        if applied.index <= last.max(self.marking.installed) {
+            return Ok(());
+        }
         let membership = self.store.membership();
         let is_due = self.marking.due_from.is_some_and(|from| from <= applied.index);
         if !is_due && applied.index.distance_from(last) <= self.settings.snapshot_entries {
@@ -377,6 +419,10 @@ impl<B: Backend> Durability<B> {
     pub(super) async fn finish(mut self) -> Result<(), Fault> {
         // A full queue drops no more than a crash would.
         let _ = self.lines.log.try_send(std::mem::take(&mut self.outgoing));
+        if self.space.store == DiskSpace::Exhausted {
+            // The next start replays it from the WAL.
+            return Ok(());
+        }
         if matches!(self.batching, Batching::Install(_) | Batching::Installing) {
             // What is applied belongs to the store that goes.
             return Ok(());
@@ -397,10 +443,11 @@ impl<B: Backend> Durability<B> {
                 completion = self.lines.completions.recv() => match completion {
                     Some(Completion::Committed { size, .. }) => self.store.retire(size),
                     Some(Completion::Failed(fault)) => return Err(fault),
-                    Some(Completion::StoreFull) | None => return Ok(()),
+                    Some(Completion::Space(DiskSpace::Exhausted)) | None => return Ok(()),
                     Some(
                         Completion::Snapshotted { .. }
                         | Completion::NoRoomToSnapshot { .. }
+                        | Completion::Space(_) | Completion::ReserveLent(_)
                         | Completion::Defragmented { .. } | Completion::Installed,
                     ) => {}
                 },

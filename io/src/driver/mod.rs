@@ -7,6 +7,7 @@
 //! the caller's answer.
 
 mod durability;
+mod full_disk;
 mod milestones;
 mod observer;
 mod peers;
@@ -139,6 +140,8 @@ struct SnapshotTransfers {
     installing: Option<InstallGuard>,
     /// The newest term in which this member asked for votes.
     campaigned: Term,
+    /// The earliest time of the next leadership transfer because of a full disk.
+    next_transfer: Option<Instant>,
 }
 
 /// How a driver ended well.
@@ -277,6 +280,7 @@ impl<B: Backend> Driver<B> {
 
     fn on_arrived(&mut self, incoming: Incoming) -> Result<(), Fault> {
         let input = match incoming {
+            Incoming::Message { from, message } if !self.admit_message(from, &message) => return Ok(()),
             Incoming::Message { from, message } => return self.receive(from, message).map(drop),
             Incoming::Unreachable { member } => Input::Unreachable { member },
             Incoming::SnapshotSent { to, is_received } => Input::SnapshotSent { to, is_received },
@@ -326,7 +330,8 @@ impl<B: Backend> Driver<B> {
     fn take(&mut self, ask: Request, unapplied_max: u64, now: Instant) {
         match ask {
             Request::Propose { ticket, kind, payload, only_in, answer } => {
-                if let Some(why) = self.refusal(unapplied_max) {
+                let no_space = (!self.has_space_for(kind, &payload)).then_some(ProposeError::NoSpace);
+                if let Some(why) = no_space.or_else(|| self.refusal(unapplied_max)) {
                     let _ = answer.send(Err(why));
                     return;
                 }
@@ -362,9 +367,6 @@ impl<B: Backend> Driver<B> {
 
     /// Why nothing may be proposed now.
     fn refusal(&self, unapplied_max: u64) -> Option<ProposeError> {
-        if self.durable.is_full() {
-            return Some(ProposeError::NoSpace);
-        }
         let unapplied = self.raft.commit().distance_from(self.applier.applied());
         (unapplied > unapplied_max).then_some(ProposeError::TooManyRequests)
     }
@@ -539,7 +541,7 @@ impl<B: Backend> Driver<B> {
 
     fn tell(&self) {
         self.handle.gauges().tell_raft(&self.raft);
-        self.handle.gauges().tell_room(self.durable.is_full());
+        self.handle.gauges().tell_room(self.durable.space());
     }
 }
 

@@ -84,6 +84,11 @@ impl<B: Backend> Driver<B> {
             let _ = answer.send(Ok(()));
             return Ok(());
         }
+        if self.durable.is_stalled() {
+            self.throw_away(store);
+            let _ = answer.send(refused("the disk is full"));
+            return Ok(());
+        }
         let snapshot = snapshot.clone();
         let Some(under_way) = InstallGuard::new(self.handle.shared_gauges()) else {
             self.throw_away(store);

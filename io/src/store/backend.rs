@@ -94,6 +94,17 @@ pub trait Backend: Clone + Send + Sync + 'static {
     /// Makes `batch` durable as one transaction.
     fn commit(&self, batch: &Batch) -> impl Future<Output = Result<Committed, Fault>> + Send;
 
+    /// Preallocates the space that deletes and compactions use on a full disk. Returns false if the store is short of
+    /// space and must not take more data. Cheap while the reserve is complete.
+    fn fill_reserve(&self) -> impl Future<Output = Result<bool, Fault>> + Send {
+        async { Ok(true) }
+    }
+
+    /// Returns the reserve to the file system, so that a defragmentation can use it. Not concurrently with a commit.
+    fn release_reserve(&self) -> impl Future<Output = Result<(), Fault>> + Send {
+        async { Ok(()) }
+    }
+
     /// The size after the last commit.
     fn size(&self) -> impl Future<Output = Result<Size, Fault>> + Send;
 

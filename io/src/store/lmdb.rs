@@ -127,6 +127,14 @@ impl Backend for Lmdb {
         committed(&generation, generation.reserve_for_batch(batch), || generation.write_batch(batch))
     }
 
+    async fn fill_reserve(&self) -> Result<bool, Fault> {
+        self.generation().fill_reserve()
+    }
+
+    async fn release_reserve(&self) -> Result<(), Fault> {
+        self.generation().release_reserve()
+    }
+
     async fn size(&self) -> Result<Size, Fault> {
         self.generation().size()
     }
@@ -242,16 +250,8 @@ fn committed(
             Err(generation.fault("grow")(heed::Error::Io(error)))
         };
     }
-    match write() {
-        Ok(()) => Ok(Committed::Done),
-        Err(error) if is_no_room(&error) => Ok(Committed::NoRoom),
-        Err(error) => Err(generation.fault("write")(error)),
-    }
-}
-
-/// LMDB writes pages before the meta page: running out of room leaves the last committed state in force.
-fn is_no_room(error: &heed::Error) -> bool {
-    matches!(error, heed::Error::Io(error) if is_full(error))
+    // LMDB reports a failed write and a failed fsync alike, so from here on even ENOSPC is fatal.
+    write().map(|()| Committed::Done).map_err(generation.fault("write"))
 }
 
 fn is_full(error: &std::io::Error) -> bool {
@@ -283,7 +283,7 @@ mod tests {
 
     use super::*;
 
-    /// What a machine seldom does. Each is told with the file, and only a full disk is waited for.
+    /// What a machine seldom does. Each is told with the file, and only a failed allocation is retried.
     #[test]
     fn what_ends_a_commit_is_told_with_its_file() {
         let directory = tempfile::tempdir().expect("a directory");
@@ -291,9 +291,11 @@ mod tests {
         let generation = store.generation();
         let system = |errno| heed::Error::Io(std::io::Error::from_raw_os_error(errno as i32));
         let file = directory.path().join("data.mdb");
+        for errno in [Errno::ENOSPC, Errno::EDQUOT] {
+            assert_eq!(committed(&generation, Err(errno.into()), || unreachable!()).unwrap(), Committed::NoRoom);
+        }
         for (error, told) in [
-            (system(Errno::ENOSPC), None),
-            (system(Errno::EDQUOT), None),
+            (system(Errno::ENOSPC), Some(format!("cannot write {}: No space left", file.display()))),
             (system(Errno::EIO), Some(format!("cannot write {}: Input/output error", file.display()))),
             (heed::Error::Mdb(MdbError::Panic), Some(format!("cannot write the store: {}: MDB_PANIC", file.display()))),
             (
@@ -302,7 +304,6 @@ mod tests {
             ),
         ] {
             match (committed(&generation, Ok(()), || Err(error)), told) {
-                (Ok(Committed::NoRoom), None) => {}
                 (Err(fault), Some(told)) => {
                     assert!(fault.to_string().starts_with(&told) && !fault.hint().is_empty(), "{fault}");
                 }

@@ -11,7 +11,7 @@
 //!   "fine" about pages that were lost (PostgreSQL's fsyncgate). The member stops and recovers from what is really there.
 //! * A file is released only after the snapshot mark that makes it dispensable is durable.
 //!
-//! Reading order: `record` (bytes), `entry` (what they carry), `segment` (files), `decoder`, `recover`, `repair`, then
+//! Reading order: `record` (bytes), `entry` (what they carry), `segment` (files), `decoder`, `recover`, `repair`, `space`, then
 //! `writer` (the active part).
 
 mod decoder;
@@ -23,6 +23,7 @@ pub mod record;
 mod recover;
 mod repair;
 mod segment;
+mod space;
 mod writer;
 
 use std::collections::VecDeque;
@@ -45,7 +46,8 @@ use crate::disk::{Disk, File};
 use crate::fault::Fault;
 use crate::mutants::mutated;
 use crate::stats::{LogStats, add};
-use segment::{Segment, Spare};
+use segment::Segment;
+use space::Allocation;
 
 /// Records that need no sync wait in memory up to this size.
 const LAZY_BYTES_MAX: usize = 128 * 1024;
@@ -79,7 +81,7 @@ pub struct Wal<D: Disk> {
     metadata: Metadata,
     /// Files that are still needed, locked, oldest first; the last one is written to.
     segments: VecDeque<Segment<D::File>>,
-    spare: Spare<D::File>,
+    allocation: Allocation<D::File>,
     end: End,
     /// The newest hard state, to be repeated at the head of the next file.
     state: HardState,
@@ -154,8 +156,20 @@ impl<D: Disk> Wal<D> {
     fn new(disk: D, options: Options, metadata: Metadata, segments: VecDeque<Segment<D::File>>, end: End) -> Self {
         assert!(!segments.is_empty());
         let (state, last) = (HardState::default(), Index::ZERO);
-        let (spare, stats) = (Spare::new(), Arc::default());
-        Self { disk, options, metadata, segments, spare, end, state, last, newest_mark: last, failed: false, stats }
+        let (allocation, stats) = (Allocation::new(), Arc::default());
+        Self {
+            disk,
+            options,
+            metadata,
+            segments,
+            allocation,
+            end,
+            state,
+            last,
+            newest_mark: last,
+            failed: false,
+            stats,
+        }
     }
 
     /// The disk it is on.
@@ -245,7 +259,7 @@ impl<D: Disk> Wal<D> {
         if self.end.offset + (self.end.pending.len() as u64) < self.options.segment_bytes {
             return Ok(());
         }
-        if self.prepare().await? == DiskSpace::None {
+        if self.prepare().await? != DiskSpace::Enough {
             return Ok(());
         }
         self.cut().await
@@ -254,28 +268,24 @@ impl<D: Disk> Wal<D> {
     /// Makes the next file ahead of need, if there is room.
     pub async fn prepare(&mut self) -> Result<DiskSpace, Fault> {
         self.unless_failed()?;
-        self.spare.prepare(&self.disk, &self.options.dir, self.options.segment_bytes).await
+        self.allocation.spare.prepare(&self.disk, &self.options.dir, self.options.segment_bytes).await
     }
 
     /// Whether the next file is there.
     pub const fn room(&self) -> DiskSpace {
-        self.spare.room()
+        self.allocation.spare.room()
     }
 
-    /// Writes out what waits in memory and removes the file made ahead of need. To be called at a clean stop; without it, nothing that
-    /// was promised is lost.
+    /// Flushes buffered records at a graceful shutdown; nothing acknowledged depends on it. The preallocated next
+    /// segment stays on disk, so that a start on a full disk still has it.
     pub async fn close(mut self) -> Result<(), Fault> {
-        self.sync_now().await?;
-        if let Some((path, _)) = self.spare.take() {
-            segment::remove_if_there(&self.disk, &path).await?;
-        }
-        Ok(())
+        self.sync_now().await
     }
 
-    /// Begins the next file, whose room has been taken.
+    /// Begins the next file, whose room has been taken. If there is no space for its name, the active file stays active.
     async fn cut(&mut self) -> Result<(), Fault> {
         self.sync_now().await?;
-        let (staged, file) = self.spare.take().expect("cut follows a prepare that found room");
+        let (staged, file) = self.allocation.spare.take().expect("cut follows a prepare that found room");
         self.failed = true;
         let dir = self.options.dir.clone();
         let old = self.tail();
@@ -283,7 +293,8 @@ impl<D: Disk> Wal<D> {
         old.file.sync_all().await.map_err(Fault::disk("sync", &old.path))?;
 
         let name = Name { seq: old.name.seq + 1, index: Index(self.last.0.saturating_add(1)) };
-        let mut head = Vec::new();
+        let (mut head, crc) = (Vec::new(), self.end.crc);
+        self.allocation.active_bytes = 0;
         record::encode_crc(&mut head, self.end.crc);
         entry::put_metadata(&mut head, &mut self.end.crc, self.metadata);
         if !entry::is_empty(&self.state) {
@@ -293,7 +304,16 @@ impl<D: Disk> Wal<D> {
         file.sync_all().await.map_err(Fault::disk("sync", &staged))?;
         add(&self.stats.bytes, head.len() as u64);
         let path = dir.join(name.to_string());
-        self.disk.rename(&staged, &path).await.map_err(Fault::disk("rename", &staged))?;
+        match self.disk.rename(&staged, &path).await.map_err(Fault::disk("rename", &staged)) {
+            Err(fault) if fault.is_no_room() => {
+                // The next attempt may write a shorter head.
+                file.write_all_at(&vec![0; head.len()], 0).await.map_err(Fault::disk("write", &staged))?;
+                self.allocation.spare.put_back(staged, file);
+                (self.end.crc, self.failed) = (crc, false);
+                return Ok(());
+            }
+            renamed => renamed?,
+        }
         if !mutated!(CutWithoutDirSync) {
             self.disk.sync_dir(&dir).await.map_err(Fault::disk("sync", &dir))?;
         }

@@ -2,6 +2,8 @@
 //!
 //! The invariant: nothing that could still be read is destroyed. The whole file is copied and synced, with its directory entry, before a
 //! byte of it is cut; an earlier copy is not replaced; and only what a cut-off write explains is cut. Everything else is left as it is.
+//!
+//! A full disk must not prevent a start. There only the discarded bytes are copied, and nothing if even they do not fit.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -9,7 +11,7 @@ use std::sync::Arc;
 
 use super::decoder::{Decoder, Source};
 use super::error::WalError;
-use super::segment::{Segment, names};
+use super::segment::{Segment, names, remove_if_there, spare_path};
 use crate::disk::{Access, Disk, File, free_name};
 use crate::fault::Fault;
 
@@ -29,6 +31,8 @@ pub enum Repaired {
         /// The copy of what it was.
         copy: PathBuf,
     },
+    /// The last file was cut, and the disk had no space for a copy.
+    CutWithoutCopy,
 }
 
 /// Repairs the last file of a log, if its end is a write that a crash cut off. Damage of any other kind is the error that is returned.
@@ -51,17 +55,52 @@ pub async fn repair<D: Disk>(disk: &D, dir: &Path) -> Result<Repaired, WalError>
         return Err(error);
     }
     let offset = decoder.offset();
-    let copy = keep_copy(disk, dir, &file, &path).await?;
+    let copy = copy_before_discard(disk, dir, &file, &path, offset).await?;
     file.set_size(offset).await.map_err(Fault::disk("truncate", &path))?;
     file.sync_all().await.map_err(Fault::disk("sync", &path))?;
-    tracing::warn!(path = %path.display(), copy = %copy.display(), offset, %error, "repaired WAL");
-    Ok(Repaired::Cut { file: path, offset, copy })
+    let copy_name = copy.as_deref().map(|copy| copy.display().to_string());
+    tracing::warn!(path = %path.display(), copy = copy_name, offset, %error, "repaired WAL");
+    Ok(copy.map_or(Repaired::CutWithoutCopy, |copy| Repaired::Cut { file: path, offset, copy }))
 }
 
-/// Makes a durable copy of a file beside it, before something is wiped from it.
+/// Makes a durable copy of a segment before its bytes from `offset` on are discarded. `None` if the disk is too full.
+pub(super) async fn copy_before_discard<D: Disk>(
+    disk: &D,
+    dir: &Path,
+    file: &D::File,
+    path: &Path,
+    offset: u64,
+) -> Result<Option<PathBuf>, Fault> {
+    for (part, frees_spare) in [(Part::Whole, false), (Part::From(offset), false), (Part::From(offset), true)] {
+        if frees_spare {
+            remove_if_there(disk, &spare_path(dir, 0)).await?;
+            remove_if_there(disk, &spare_path(dir, 1)).await?;
+        }
+        match try_copy(disk, dir, file, path, part).await {
+            Err(fault) if fault.is_no_room() => tracing::warn!(%fault, ?part, "failed to copy a torn WAL segment"),
+            copied => return copied.map(Some),
+        }
+    }
+    tracing::error!(path = %path.display(), offset, "the disk is full; discarding the torn end of the WAL without a copy");
+    Ok(None)
+}
+
+/// Makes a durable copy of a whole segment.
 pub(super) async fn keep_copy<D: Disk>(disk: &D, dir: &Path, file: &D::File, path: &Path) -> Result<PathBuf, Fault> {
+    try_copy(disk, dir, file, path, Part::Whole).await
+}
+
+/// The part of a segment to copy.
+#[derive(Clone, Copy, Debug)]
+enum Part {
+    Whole,
+    /// The non-zero bytes from this offset on, at their original offsets in a sparse file.
+    From(u64),
+}
+
+async fn try_copy<D: Disk>(disk: &D, dir: &Path, file: &D::File, path: &Path, part: Part) -> Result<PathBuf, Fault> {
     let copy = free_name(disk, path).await.map_err(Fault::disk("look beside", path))?;
-    if let Err(fault) = copy_whole(disk, file, path, &copy).await {
+    if let Err(fault) = copy_part(disk, file, path, &copy, part).await {
         // Half a copy helps nobody and may be what fills the disk. The file itself is untouched.
         let _ = disk.remove_file(&copy).await;
         return Err(fault);
@@ -70,16 +109,25 @@ pub(super) async fn keep_copy<D: Disk>(disk: &D, dir: &Path, file: &D::File, pat
     Ok(copy)
 }
 
-async fn copy_whole<D: Disk>(disk: &D, source: &D::File, path: &Path, copy: &Path) -> Result<(), Fault> {
+async fn copy_part<D: Disk>(disk: &D, source: &D::File, path: &Path, copy: &Path, part: Part) -> Result<(), Fault> {
     let target = disk.open(copy, Access::CreateNew).await.map_err(Fault::disk("create", copy))?;
     let mut chunk = vec![0; CHUNK_BYTES];
-    let mut offset = 0;
+    let mut offset = match part {
+        Part::Whole => 0,
+        Part::From(offset) => offset,
+    };
     loop {
         let read = source.read_at(&mut chunk, offset).await.map_err(Fault::disk("read", path))?;
         if read == 0 {
             break;
         }
-        target.write_all_at(&chunk[..read], offset).await.map_err(Fault::disk("write", copy))?;
+        let length = match part {
+            Part::Whole => read,
+            Part::From(_) => chunk[..read].iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1),
+        };
+        if 0 < length {
+            target.write_all_at(&chunk[..length], offset).await.map_err(Fault::disk("write", copy))?;
+        }
         offset += read as u64;
     }
     target.sync_all().await.map_err(Fault::disk("sync", copy))

@@ -13,7 +13,7 @@ use detcd_core::ids::Index;
 
 use super::error::WalError;
 use super::record::FRAME_HEAD_BYTES;
-use crate::disk::{Access, Disk, File, Lock};
+use crate::disk::{Access, Disk, File, Kind, Lock};
 use crate::fault::Fault;
 
 /// A file of the log is cut when it has reached this length. Not a power of two: etcd's number.
@@ -92,13 +92,16 @@ pub(crate) fn select<'names>(dir: &Path, names: &'names [Name], index: Index) ->
     Ok(selected)
 }
 
-/// Whether the disk has room for the next file of the log.
-#[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
+/// How much disk space the WAL or the store has left, from most to least.
+#[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum DiskSpace {
-    /// The next file is ready.
+    /// The reserve is complete.
+    #[default]
     Enough,
-    /// It could not be made: nothing new should be proposed before it can.
+    /// The disk is full and the reserve is in use: requests that add data are refused.
     None,
+    /// The reserve is used up, too: no entries are accepted.
+    Exhausted,
 }
 
 /// The next file of the log, made ahead of need so that a full disk shows while there is still room to write.
@@ -127,7 +130,10 @@ impl<F: File> Spare<F> {
         if self.ready.is_some() {
             return Ok(DiskSpace::Enough);
         }
-        let path = dir.join(format!("{}.tmp", self.made % 2));
+        if self.made == 0 && self.adopt(disk, dir, size_bytes.next_multiple_of(FRAME_HEAD_BYTES)).await? {
+            return Ok(DiskSpace::Enough);
+        }
+        let path = spare_path(dir, self.made);
         match allocated(disk, &path, size_bytes).await {
             Ok(file) => {
                 self.ready = Some((path, Arc::new(file)));
@@ -142,6 +148,57 @@ impl<F: File> Spare<F> {
     pub(crate) fn take(&mut self) -> Option<(PathBuf, Arc<F>)> {
         self.ready.take()
     }
+
+    pub(crate) fn put_back(&mut self, path: PathBuf, file: Arc<F>) {
+        self.ready = Some((path, file));
+    }
+
+    /// Takes over the file that an earlier process left, without releasing its space: on a full disk another program
+    /// could take it. A file that is not all zeros is not adopted, but its name is used next, which wipes it.
+    async fn adopt<D: Disk<File = F>>(&mut self, disk: &D, dir: &Path, size_bytes: u64) -> Result<bool, Fault> {
+        for number in 0..2 {
+            let path = spare_path(dir, number);
+            if !disk.stat(&path).await.is_ok_and(|stat| stat.kind == Kind::File && stat.size_bytes == size_bytes) {
+                continue;
+            }
+            self.made = number;
+            let file = disk.open(&path, Access::Write).await.map_err(Fault::disk("open", &path))?;
+            lock(&file, &path).await?;
+            let is_zero = is_zero_from(&file, 0).await.map_err(Fault::disk("read", &path))?;
+            // A copied file may be sparse.
+            if is_zero && file.allocate(size_bytes).await.is_ok() {
+                (self.ready, self.made) = (Some((path, Arc::new(file))), number + 1);
+            }
+            break;
+        }
+        Ok(self.ready.is_some())
+    }
+}
+
+pub(super) fn spare_path(dir: &Path, number: u64) -> PathBuf {
+    dir.join(format!("{}.tmp", number % 2))
+}
+
+pub(super) async fn is_zero_from<F: File>(file: &F, offset: u64) -> io::Result<bool> {
+    const ZEROS: &[u8] = &[0; 128 * 1024];
+    let mut chunk = vec![0; ZEROS.len()];
+    let mut place = offset;
+    // A preallocated tail was never written, and is not read either: it would only fill the system's memory with zeros.
+    while let Some(data) = file.data_from(place).await? {
+        place = data.start;
+        while place < data.end {
+            let most = usize::try_from(data.end - place).unwrap_or(usize::MAX).min(chunk.len());
+            let read = file.read_at(&mut chunk[..most], place).await?;
+            if read == 0 {
+                return Ok(true);
+            }
+            if chunk[..read] != ZEROS[..read] {
+                return Ok(false);
+            }
+            place += read as u64;
+        }
+    }
+    Ok(true)
 }
 
 /// A locked file of zeros with its room taken. What an earlier process left under the name is wiped: its bytes behind a shorter head

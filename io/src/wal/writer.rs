@@ -4,12 +4,18 @@
 //! after a failure there is one report of it and never another call on the log.
 //!
 //! While a sync runs, more batches gather in the queue: the slower the disk, the larger the groups.
+//!
+//! Writes for which no space can be allocated wait here, in order. The driver stops accepting entries meanwhile, which
+//! bounds them, and sends empty batches to have them retried.
+
+use std::collections::VecDeque;
 
 use tokio::sync::mpsc;
 
 use detcd_core::ids::Index;
 use detcd_core::raft::Write;
 
+use super::space::{mark_bytes_max, write_bytes_max};
 use super::{DiskSpace, SnapshotRecord, Wal};
 use crate::disk::Disk;
 use crate::fault::Fault;
@@ -40,7 +46,7 @@ pub enum Report {
         /// Its index.
         index: Index,
     },
-    /// There is no room for the next file (nothing new should be proposed), or there is again.
+    /// The disk space left for the WAL has changed.
     Room(DiskSpace),
     /// The log failed. This is its last report.
     Failed(Fault),
@@ -52,6 +58,8 @@ pub struct Writer<D: Disk> {
     batches: mpsc::Receiver<Batch>,
     reports: mpsc::Sender<Report>,
     room: DiskSpace,
+    /// Batches that wait for disk space, oldest first.
+    stalled: VecDeque<Batch>,
 }
 
 /// The other end of the reports is gone: nobody needs this log any more.
@@ -60,7 +68,7 @@ struct Unheard;
 impl<D: Disk> Writer<D> {
     /// A writer of this log. It reads batches until their senders are gone.
     pub const fn new(wal: Wal<D>, batches: mpsc::Receiver<Batch>, reports: mpsc::Sender<Report>) -> Self {
-        Self { wal, batches, reports, room: DiskSpace::Enough }
+        Self { wal, batches, reports, room: DiskSpace::Enough, stalled: VecDeque::new() }
     }
 
     /// The disk that it writes to.
@@ -71,7 +79,7 @@ impl<D: Disk> Writer<D> {
     /// Serves until the senders of batches are gone, then closes the log; or until the log fails, which is reported.
     pub async fn run(mut self) {
         // Ahead of the first batch: a member that starts on a full disk learns it before it proposes.
-        if self.look_for_room().await.is_err() {
+        if self.look_for_room(true).await.is_err() {
             return;
         }
         while let Some(first) = self.batches.recv().await {
@@ -88,30 +96,33 @@ impl<D: Disk> Writer<D> {
     async fn serve(&mut self, first: Batch) -> Result<(), Unheard> {
         let mut writes = 0;
         let mut marked = None;
-        match self.persist(first, &mut writes, &mut marked).await {
-            Ok(()) => {}
+        let is_retry = match self.persist(first, &mut writes, &mut marked).await {
+            Ok(is_retry) => is_retry,
             Err(fault) => return self.fail(fault).await,
-        }
+        };
         if writes > 0 {
             self.report(Report::Persisted { writes }).await?;
         }
         if let Some(index) = marked {
             self.report(Report::Marked { index }).await?;
         }
-        self.look_for_room().await
+        self.look_for_room(is_retry).await
     }
 
-    async fn persist(&mut self, first: Batch, writes: &mut u32, marked: &mut Option<Index>) -> Result<(), Fault> {
-        let mut next = Some(first);
+    /// Returns whether the group contained an empty batch.
+    async fn persist(&mut self, first: Batch, writes: &mut u32, marked: &mut Option<Index>) -> Result<bool, Fault> {
+        let (mut next, mut is_retry) = (Some(first), false);
         while let Some(batch) = next {
-            for write in &batch.writes {
-                self.wal.append(write);
-                self.wal.cut_if_full().await?;
-                *writes += 1;
+            if batch.writes.is_empty() && batch.mark.is_none() {
+                is_retry = true;
+            } else {
+                self.stalled.push_back(batch);
             }
-            if let Some(mark) = &batch.mark {
-                self.wal.save_mark(mark).await?;
-                *marked = Some(mark.mark.index);
+            while let Some(batch) = self.stalled.pop_front() {
+                if let Some(rest) = self.append(batch, writes, marked).await? {
+                    self.stalled.push_front(rest);
+                    break;
+                }
             }
             let is_full = self.wal.pending_bytes() >= GATHER_BYTES_MAX;
             next = if is_full { None } else { self.batches.try_recv().ok() };
@@ -120,27 +131,62 @@ impl<D: Disk> Writer<D> {
             self.wal.flush().await?;
             let _ = self.report(Report::Persisted { writes: std::mem::take(writes) }).await;
         }
-        self.wal.sync().await
+        self.wal.sync().await.map(|()| is_retry)
     }
 
-    /// Makes the next file ahead of need, after the replies are on their way, and tells when that begins or ceases to fail.
-    async fn look_for_room(&mut self) -> Result<(), Unheard> {
-        let room = match self.wal.prepare().await {
+    /// Appends a batch. Returns the rest of it if the disk is full.
+    async fn append(
+        &mut self,
+        mut batch: Batch,
+        writes: &mut u32,
+        marked: &mut Option<Index>,
+    ) -> Result<Option<Batch>, Fault> {
+        for (done, write) in batch.writes.iter().enumerate() {
+            if !self.wal.reserve(write_bytes_max(write)).await? {
+                batch.writes.drain(..done);
+                return Ok(Some(batch));
+            }
+            self.wal.append(write);
+            self.wal.cut_if_full().await?;
+            *writes += 1;
+        }
+        if let Some(mark) = &batch.mark {
+            if !self.wal.reserve(mark_bytes_max(mark)).await? {
+                batch.writes.clear();
+                return Ok(Some(batch));
+            }
+            self.wal.save_mark(mark).await?;
+            *marked = Some(mark.mark.index);
+        }
+        Ok(None)
+    }
+
+    /// Preallocates the next segment, after the responses are on their way, and reports changes of the space left.
+    async fn look_for_room(&mut self, is_retry: bool) -> Result<(), Unheard> {
+        let room = match self.space(is_retry).await {
             Ok(room) => room,
             Err(fault) => return self.fail(fault).await,
         };
         if room != self.room {
-            self.room = room;
-            match room {
-                DiskSpace::Enough => tracing::info!("there is room for the next WAL file again"),
-                DiskSpace::None => {
-                    let (path, bytes) = (self.wal.dir().display(), self.wal.segment_bytes());
-                    tracing::warn!(%path, bytes, "no room for the next WAL file");
-                }
+            if self.room == DiskSpace::Enough {
+                let (path, bytes) = (self.wal.dir().display(), self.wal.segment_bytes());
+                tracing::warn!(%path, bytes, "failed to allocate the next WAL segment");
             }
+            self.room = room;
             self.report(Report::Room(room)).await?;
         }
         Ok(())
+    }
+
+    async fn space(&mut self, is_retry: bool) -> Result<DiskSpace, Fault> {
+        if !self.stalled.is_empty() {
+            return Ok(DiskSpace::Exhausted);
+        }
+        // On a full disk the driver sets the pace of the attempts.
+        if self.room == DiskSpace::Enough || is_retry {
+            self.wal.prepare().await?;
+        }
+        if self.wal.room() == DiskSpace::Enough { Ok(DiskSpace::Enough) } else { self.wal.check_reserve().await }
     }
 
     async fn fail(&self, fault: Fault) -> Result<(), Unheard> {

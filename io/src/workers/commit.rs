@@ -1,7 +1,7 @@
 //! The committer: sealed batches into the backend, log snapshots into `.snap` files, old log files out of the way, a leader's store into its place. One job at a time, in order; when there is none, the next bit
 //! of a defragmentation.
 //!
-//! It owns a thread in production because its jobs block. A batch that finds no room is kept and tried again; any other failure ends the member.
+//! It owns a thread in production because its jobs block. A batch that finds no room is kept and tried again, while purges and defragmentation, which free space, continue; any other failure ends the member.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::stats::CommitStats;
 use crate::store::Store;
 use crate::store::backend::{Backend, Committed, Size};
 use crate::store::batch::{Applied, Batch};
-use crate::wal;
+use crate::wal::{self, DiskSpace};
 use crate::workers::defragment::Defragmenter;
 
 /// How long a batch waits between two attempts on a full disk.
@@ -53,8 +53,10 @@ pub enum Completion {
         /// The store's size now.
         size: Size,
     },
-    /// The disk has no room for the batch; it is tried again.
-    StoreFull,
+    /// The disk space left for the store has changed. `Exhausted` means that a batch waits and is retried.
+    Space(DiskSpace),
+    /// A defragmentation has taken, or returned, the store's reserve.
+    ReserveLent(bool),
     /// The store lies in another file now.
     Defragmented {
         /// Its size now.
@@ -100,6 +102,22 @@ pub struct Committer<B, D: Disk> {
     purging: Option<Index>,
     /// The file of the log that was removed last, and when the next piece of its room is given back.
     leaving: Option<(Instant, Shrinking<D::File>)>,
+    space: StoreSpace,
+}
+
+/// The committer's view of disk space.
+#[derive(Default)]
+struct StoreSpace {
+    /// What was last reported to the driver.
+    reported: DiskSpace,
+    /// The batch that found no space.
+    stalled: Option<Arc<Batch>>,
+    /// When to retry, while space is short.
+    retry_at: Option<Instant>,
+    /// Whether a defragmentation uses the reserve.
+    is_lent: bool,
+    /// Whether the last .snap file found no space. Only the first failure in a row is logged.
+    has_snap_failed: bool,
 }
 
 impl<B: Backend, D: Disk> Committer<B, D> {
@@ -113,7 +131,8 @@ impl<B: Backend, D: Disk> Committer<B, D> {
         done: mpsc::Sender<Completion>,
         defragmenter: Defragmenter<B>,
     ) -> Self {
-        Self { store, disk, places, jobs, done, defragmenter, stats: Arc::default(), purging: None, leaving: None }
+        let (stats, space) = Default::default();
+        Self { store, disk, places, jobs, done, defragmenter, stats, purging: None, leaving: None, space }
     }
 
     /// What is counted.
@@ -125,12 +144,17 @@ impl<B: Backend, D: Disk> Committer<B, D> {
     /// Works until its feeder is gone or a job fails.
     pub async fn run(mut self) {
         loop {
+            if let Err(fault) = self.check_space().await {
+                let _ = self.done.send(Completion::Failed(fault)).await;
+                return;
+            }
             let carried_out = tokio::select! {
                 biased;
                 job = self.jobs.recv() => match job {
                     Some(job) => self.carry_out(job).await,
                     None => return,
                 },
+                () = due(self.space.retry_at) => self.retry().await,
                 () = self.defragmenter.due() => self.defragment().await,
                 () = std::future::ready(()), if self.purging.is_some() => self.purge().await,
                 () = due(self.leaving.as_ref().map(|(due, _)| *due)) => {
@@ -150,24 +174,68 @@ impl<B: Backend, D: Disk> Committer<B, D> {
         }
     }
 
+    /// Refills the store's reserve and reports changes of the space left. A closed queue ends `run` at its next step.
+    async fn check_space(&mut self) -> Result<(), Fault> {
+        if self.space.is_lent && !self.defragmenter.needs_space() {
+            self.space.is_lent = false;
+            let _ = self.done.send(Completion::ReserveLent(false)).await;
+        }
+        let space = if self.space.stalled.is_some() {
+            DiskSpace::Exhausted
+        } else if self.space.is_lent {
+            self.space.reported.min(DiskSpace::None)
+        } else if self.store.backend().fill_reserve().await? {
+            DiskSpace::Enough
+        } else {
+            DiskSpace::None
+        };
+        if space == DiskSpace::Enough {
+            self.space.retry_at = None;
+        } else {
+            // A purged segment is released at once.
+            self.leaving = None;
+            self.space.retry_at.get_or_insert_with(|| Instant::now() + NO_ROOM_PAUSE);
+        }
+        if std::mem::replace(&mut self.space.reported, space) != space {
+            let _ = self.done.send(Completion::Space(space)).await;
+        }
+        Ok(())
+    }
+
+    async fn retry(&mut self) -> Result<Option<Completion>, Fault> {
+        self.space.retry_at = None;
+        match self.space.stalled.take() {
+            Some(batch) => self.commit(batch).await,
+            None => Ok(None),
+        }
+    }
+
     async fn defragment(&mut self) -> Result<Option<Completion>, Fault> {
+        if self.defragmenter.needs_space() && !self.space.is_lent {
+            self.space.is_lent = true;
+            let _ = self.done.send(Completion::ReserveLent(true)).await;
+            self.store.backend().release_reserve().await?;
+        }
         let size = self.defragmenter.advance(self.store.backend(), &self.stats).await?;
         Ok(size.map(|size| Completion::Defragmented { size }))
     }
 
     async fn carry_out(&mut self, job: Job) -> Result<Option<Completion>, Fault> {
         match job {
-            Job::Commit(batch) => self.commit(&batch).await,
+            Job::Commit(batch) => self.commit(batch).await,
             Job::Snapshot(file) => {
                 let began = Instant::now();
                 let index = file.mark.index;
                 match snap::save(&self.disk, &self.places.paths.snap(), &file).await {
                     Err(fault) if fault.is_no_room() => {
-                        tracing::error!(%fault, "no room for a snapshot file; another one is made later");
+                        if !std::mem::replace(&mut self.space.has_snap_failed, true) {
+                            tracing::warn!(%fault, "failed to write a .snap file; retrying after the next commit");
+                        }
                         return Ok(Some(Completion::NoRoomToSnapshot { index }));
                     }
                     saved => saved?,
                 }
+                self.space.has_snap_failed = false;
                 self.stats.snap.observe(began.elapsed());
                 Ok(Some(Completion::Snapshotted { index }))
             }
@@ -207,23 +275,19 @@ impl<B: Backend, D: Disk> Committer<B, D> {
         self.leaving = or_at_once(file.advance().await).map(|rest| (Instant::now() + rest, file));
     }
 
-    /// `None`: nobody waits for it any more.
-    async fn commit(&mut self, batch: &Batch) -> Result<Option<Completion>, Fault> {
+    /// `None`: the disk is full, and the batch is kept for a retry.
+    async fn commit(&mut self, batch: Arc<Batch>) -> Result<Option<Completion>, Fault> {
         #[cfg(mutants)]
-        if let Some(done) = self.commit_in_parts(batch).await? {
+        if let Some(done) = self.commit_in_parts(&batch).await? {
             return Ok(Some(done));
         }
-        let mut began = Instant::now();
-        while self.store.backend().commit(batch).await? == Committed::NoRoom {
-            self.leaving = None;
-            if self.done.send(Completion::StoreFull).await.is_err() {
-                return Ok(None);
-            }
-            tokio::time::sleep(NO_ROOM_PAUSE).await;
-            began = Instant::now();
+        let began = Instant::now();
+        if self.store.backend().commit(&batch).await? == Committed::NoRoom {
+            self.space.stalled = Some(batch);
+            return Ok(None);
         }
         self.stats.commit.observe(began.elapsed());
-        self.defragmenter.on_committed(self.store.backend(), batch).await?;
+        self.defragmenter.on_committed(self.store.backend(), &batch).await?;
         let size = self.store.backend().size().await?;
         Ok(Some(Completion::Committed { applied: batch.applied, size }))
     }

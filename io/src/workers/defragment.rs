@@ -56,6 +56,11 @@ impl<B: Backend> Defragmenter<B> {
         Self { asks, chunk, under_way: None, waiting: Vec::new(), release_due: None }
     }
 
+    /// Whether a copy is under way or is the next thing to do.
+    pub(super) const fn needs_space(&self) -> bool {
+        self.under_way.is_some() || !self.waiting.is_empty()
+    }
+
     /// Waits until there is something to do. May be given up at any time.
     pub async fn due(&mut self) {
         if let Some(due) = self.release_due.or_else(|| self.under_way.as_ref().map(|under_way| under_way.due)) {

@@ -112,7 +112,10 @@ impl<B: Backend, D: Disk> Installer<B, D> {
         let copy = backend.beside().await?;
         match self.fill(&copy, received).await {
             Ok(loaded) => {
-                backend.detach(&copy, &received::file(&self.places, received.snapshot.mark)).await?;
+                if let Err(fault) = backend.detach(&copy, &received::file(&self.places, received.snapshot.mark)).await {
+                    backend.discard(copy).await;
+                    return Err(fault);
+                }
                 *self.store.staged() = Some(loaded);
                 Ok(())
             }

@@ -144,7 +144,7 @@ async fn defragmentation_gives_room_back_while_clients_write_and_kills_lose_noth
     let after = asking.status(pb::StatusRequest {}).await.unwrap().into_inner();
     assert!(after.db_size * 3 < before.db_size, "{} of {}", after.db_size, before.db_size);
     let file = std::fs::metadata(home.data_dir().join("member/lmdb/data.mdb")).unwrap();
-    assert!(file.len() < before.db_size.cast_unsigned());
+    assert!(file.len() < before.db_size.cast_unsigned() + (64 << 20), "the file has 64 MiB of reserve");
     assert_eq!(asking.hash_kv(hash(revision)).await.unwrap().into_inner().hash, hashed.hash);
     member.signal(Signal::SIGKILL);
     member.wait();

@@ -10,7 +10,7 @@ use heed::types::Bytes as Raw;
 use heed::{Database, Env, EnvFlags, EnvOpenOptions, MdbError, PutFlags, RwTxn, WithoutTls};
 
 use super::super::backend::{RawRow, Size};
-use super::super::batch::Batch;
+use super::super::batch::{Batch, Change, Row};
 use super::super::buckets::Bucket;
 use super::super::meta;
 use crate::disk;
@@ -26,10 +26,16 @@ const READERS_MAX: u32 = 512;
 const LOCK_BYTES: u64 = 128 + 64 * READERS_MAX as u64;
 /// The file grows in such steps.
 const RESERVE_BYTES: u64 = 4 << 20;
+/// Space kept allocated behind the last page, for batches in flight, deletes and compactions on a full disk.
+const HEADROOM_BYTES_MIN: u64 = 64 << 20;
+/// Large stores keep this fraction of their size instead: a compaction step rewrites more branch pages there.
+const HEADROOM_DIVISOR: u64 = 32;
 /// Pages from a root to a leaf, at the most, and what changing them frees and takes besides.
 const PATH_PAGES: u64 = 8;
 /// Bytes of a row besides its key and value.
 const ROW_BYTES: u64 = 128;
+/// The same for a tombstone, which has no revisions, version or lease.
+const TOMBSTONE_BYTES: u64 = 40;
 
 /// Where a new environment is made, in the directory that it is for.
 const STAGED: &str = "new";
@@ -48,14 +54,6 @@ pub(super) struct Generation {
     pub(super) directory: PathBuf,
     /// Whether commits are not synced.
     pub(super) skips_fsync: bool,
-}
-
-/// What a transaction needs at most besides what the file has.
-struct Need {
-    /// Paths of pages, from a root to a leaf, that may change.
-    paths: usize,
-    /// Bytes of rows.
-    row_bytes: u64,
 }
 
 impl Generation {
@@ -94,22 +92,91 @@ impl Generation {
     }
 
     pub(super) fn reserve_for_batch(&self, batch: &Batch) -> std::io::Result<()> {
-        // Every row that goes, and every row of a table, may touch a path of pages of its own; rows in order share theirs.
-        let row_bytes = batch.row_bytes as u64 + batch.rows.len() as u64 * ROW_BYTES;
-        self.reserve(&Need { paths: batch.dead.len() + batch.tables.len(), row_bytes })
+        let row = |row: &Row| match &row.change {
+            Change::Put(kv) => self.stored_bytes((kv.key.len() + kv.value.len()) as u64 + ROW_BYTES),
+            Change::Tombstone(key) => self.stored_bytes(key.len() as u64 + TOMBSTONE_BYTES),
+        };
+        // Appended rows share one path of pages. Every row of another table may change a path of its own, but no page
+        // is copied twice.
+        let values = batch.tables.values().flatten().map(|value| self.stored_bytes(value.len() as u64 + ROW_BYTES));
+        let others = Bucket::ALL.into_iter().filter(|bucket| *bucket != Bucket::Key);
+        let pages =
+            self.changed_pages(others, batch.tables.len()) + self.changed_pages([Bucket::Key], batch.dead.len());
+        self.reserve(pages * self.page_bytes + batch.rows.iter().map(row).chain(values).sum::<u64>())
     }
 
     pub(super) fn reserve_for_rows(&self, rows: &[RawRow]) -> std::io::Result<()> {
         let bytes = |row: &RawRow| row.key.len() as u64 + row.value.as_ref().map_or(0, |value| value.len() as u64);
-        let row_bytes = rows.iter().map(|row| bytes(row) + ROW_BYTES).sum();
-        self.reserve(&Need { paths: Bucket::ALL.len(), row_bytes })
+        let row_bytes: u64 = rows.iter().map(|row| self.stored_bytes(bytes(row) + ROW_BYTES)).sum();
+        // Removals come from a compaction during a defragmentation.
+        let removals = rows.iter().filter(|row| row.value.is_none()).count();
+        let pages = Bucket::ALL.len() as u64 * PATH_PAGES + self.changed_pages(Bucket::ALL, removals);
+        self.reserve(pages * self.page_bytes + row_bytes)
     }
 
-    /// Takes the room for a transaction before LMDB writes a byte of it: LMDB calls a write that a full disk cut short an I/O error, which nobody could tell from a failing disk.
-    fn reserve(&self, need: &Need) -> std::io::Result<()> {
-        let last = self.env.info().last_page_number as u64;
-        let paths = (need.paths + 8) as u64 * PATH_PAGES;
-        let needed = (last + 1 + paths) * self.page_bytes + 2 * need.row_bytes;
+    /// Upper bound on the space of a row: leaves are at least half full, and a value too large for a leaf wastes less
+    /// than a page.
+    fn stored_bytes(&self, bytes: u64) -> u64 {
+        bytes + bytes.min(self.page_bytes) + bytes / 16 + bytes.min(self.page_bytes) / 4
+    }
+
+    /// Upper bound on the pages copied when `rows` scattered rows of these tables change: a path and, for
+    /// rebalancing, its siblings.
+    fn changed_pages(&self, buckets: impl IntoIterator<Item = Bucket>, rows: usize) -> u64 {
+        let rows = rows as u64;
+        let from_stats = || {
+            let transaction = self.env.read_txn().ok()?;
+            let (mut leaves, mut branches) = (0, 0);
+            for bucket in buckets {
+                let stat = self.table(bucket).stat(&transaction).ok()?;
+                (leaves, branches) = (leaves + stat.leaf_pages as u64, branches + stat.branch_pages as u64);
+            }
+            Some(leaves.min(2 * rows) + branches)
+        };
+        // The statistics cost a transaction, which a few rows are not worth.
+        let tighter = if PATH_PAGES < rows { from_stats() } else { None };
+        tighter.unwrap_or(u64::MAX).min(rows * PATH_PAGES)
+    }
+
+    /// Bytes up to the end of the last page that was ever used.
+    fn used_bytes(&self) -> u64 {
+        (self.env.info().last_page_number as u64 + 1) * self.page_bytes
+    }
+
+    pub(super) fn fill_reserve(&self) -> Result<bool, Fault> {
+        let used = self.used_bytes();
+        let headroom = HEADROOM_BYTES_MIN.max(used / HEADROOM_DIVISOR);
+        let wanted = (used + headroom).next_multiple_of(RESERVE_BYTES);
+        if wanted <= self.reserved.load(Ordering::Relaxed) {
+            return Ok(true);
+        }
+        let path = self.directory.join("data.mdb");
+        match disk::allocate(&self.file, wanted).map_err(Fault::disk("grow", &path)) {
+            Ok(()) => self.reserved.store(wanted, Ordering::Relaxed),
+            Err(fault) if fault.is_no_room() => {
+                // Free pages count, so that writes resume after a compaction. They may be too fragmented for a given
+                // batch, so half of the reserve must lie behind the last page.
+                let length = self.file.metadata().map_err(Fault::disk("stat", &path))?.len();
+                let is_reusable = self.size()?.in_use + headroom + 2 * RESERVE_BYTES <= length;
+                return Ok(is_reusable && disk::allocate(&self.file, used + headroom / 2).is_ok());
+            }
+            Err(fault) => return Err(fault),
+        }
+        Ok(true)
+    }
+
+    pub(super) fn release_reserve(&self) -> Result<(), Fault> {
+        let (path, used) = (self.directory.join("data.mdb"), self.used_bytes());
+        self.reserved.store(0, Ordering::Relaxed);
+        self.file.set_len(used).map_err(Fault::disk("truncate", &path))
+    }
+
+    /// Allocates `bytes` for a transaction before LMDB writes any of it. LMDB reports a write that a full disk cut
+    /// short as EIO, which cannot be told from a failing disk.
+    fn reserve(&self, bytes: u64) -> std::io::Result<()> {
+        let used = self.used_bytes();
+        // The list of free pages takes eight bytes for each, and may be rewritten.
+        let needed = used + used / self.page_bytes * 8 + 8 * PATH_PAGES * self.page_bytes + bytes;
         if needed <= self.reserved.load(Ordering::Relaxed) {
             return Ok(());
         }

@@ -1,0 +1,73 @@
+//! What the driver admits while the disk is full.
+//!
+//! With [`DiskSpace::None`] the member refuses its own clients' requests that add data and runs everything else on its
+//! reserve. With [`DiskSpace::Exhausted`] it accepts no entries at all, but still votes, answers heartbeats and serves
+//! reads. Dropping a Raft message is always safe: the sender treats it as lost.
+
+use bytes::Bytes;
+use detcd_core::command::Command;
+use detcd_core::ids::MemberId;
+use detcd_core::quota;
+use detcd_core::raft::{EntryKind, Input, Message};
+
+use super::Driver;
+use crate::clock::Instant;
+use crate::codec::entry::decode;
+use crate::store::backend::Backend;
+use crate::wal::DiskSpace;
+
+/// Election timeouts between two attempts to transfer leadership. An attempt blocks proposals for up to one.
+const TRANSFER_INTERVAL: u32 = 5;
+
+impl<B: Backend> Driver<B> {
+    /// Whether there is disk space for a proposal of this member.
+    pub(super) fn has_space_for(&self, kind: EntryKind, payload: &Bytes) -> bool {
+        match self.durable.space() {
+            DiskSpace::Enough => true,
+            DiskSpace::None => !adds_data(kind, payload),
+            DiskSpace::Exhausted => false,
+        }
+    }
+
+    /// Whether there is disk space for a peer's message.
+    ///
+    /// A member forwards only proposals that it has space for. So a leader that receives one for which it lacks space
+    /// transfers leadership to the sender, and leadership stays in place when all disks are full.
+    pub(super) fn admit_message(&mut self, from: MemberId, message: &Message) -> bool {
+        let space = self.durable.space();
+        match message {
+            _ if space == DiskSpace::Enough => true,
+            Message::Propose { proposals } => {
+                if !proposals.iter().all(|proposal| self.has_space_for(proposal.kind, &proposal.payload)) {
+                    self.transfer_leadership(from);
+                }
+                space != DiskSpace::Exhausted
+            }
+            // Empty entries are those of new leaders, which cannot serve linearizable reads until one is committed.
+            Message::Append { entries, .. } => {
+                space != DiskSpace::Exhausted || entries.iter().all(|entry| entry.payload.is_empty())
+            }
+            _ => true,
+        }
+    }
+
+    fn transfer_leadership(&mut self, to: MemberId) {
+        let now = Instant::now();
+        let is_due = self.turnover.next_transfer.is_none_or(|due| due <= now);
+        if is_due && self.raft.is_leader() && self.raft.configuration().voters.contains(&to) {
+            tracing::warn!(%to, "the disk is full; transferring leadership");
+            self.turnover.next_transfer = Some(now + TRANSFER_INTERVAL * self.durable.election_timeout());
+            self.step(Input::TransferAsked { to });
+        }
+    }
+}
+
+/// The same requests that a NOSPACE alarm rejects.
+fn adds_data(kind: EntryKind, payload: &Bytes) -> bool {
+    kind == EntryKind::Normal
+        && decode(payload.clone()).is_ok_and(|request| match &request.command {
+            Command::Put(_) | Command::LeaseGrant(_) => true,
+            Command::Txn(txn) => 0 < quota::txn_cost(txn),
+            _ => false,
+        })
+}

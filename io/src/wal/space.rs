@@ -1,0 +1,141 @@
+//! Disk space for the WAL.
+//!
+//! Invariant: the writer appends a record only after the space for it is allocated. A full disk therefore shows as a
+//! failed allocation, which leaves the WAL intact and can be retried, and never as a failed write or fsync.
+//!
+//! The next segment is allocated as soon as the previous one is put to use. When that fails, the active segment is
+//! still nearly empty, and it serves as the reserve.
+
+use detcd_core::raft::Write;
+
+use super::record::FRAME_HEAD_BYTES;
+use super::segment::Spare;
+use super::{DiskSpace, SnapshotRecord, Wal};
+use crate::disk::{Disk, File};
+use crate::fault::Fault;
+use crate::mutants::mutated;
+
+/// Upper bound on the size of a record without its payload or member IDs: frame head, checksum, fields and padding.
+const RECORD_OVERHEAD_BYTES: u64 = 80;
+/// Upper bound on an encoded member ID.
+const MEMBER_BYTES: u64 = 11;
+/// Upper bound on the three records that start a segment.
+const SEGMENT_HEAD_BYTES: u64 = 3 * RECORD_OVERHEAD_BYTES;
+/// The last eighth of a segment is kept for votes and for the empty entries of new leaders, which reads depend on.
+const ELECTION_SHARE: u64 = 8;
+
+/// The disk space that the WAL holds for future records.
+pub(super) struct Allocation<F> {
+    /// Length up to which the active segment is known to be allocated; zero until it is first needed.
+    pub(super) active_bytes: u64,
+    pub(super) spare: Spare<F>,
+}
+
+impl<F: File> Allocation<F> {
+    pub(super) const fn new() -> Self {
+        Self { active_bytes: 0, spare: Spare::new() }
+    }
+}
+
+/// Upper bound on the bytes that [`Wal::append`] adds.
+pub(super) fn write_bytes_max(write: &Write) -> u64 {
+    let entries: u64 = write.entries.iter().map(|entry| RECORD_OVERHEAD_BYTES + entry.payload.len() as u64).sum();
+    let snapshot = write.snapshot.as_ref().map_or(0, |snapshot| {
+        let members = snapshot.configuration.voters.len() + snapshot.configuration.learners.len();
+        RECORD_OVERHEAD_BYTES + MEMBER_BYTES * members as u64
+    });
+    snapshot + entries + RECORD_OVERHEAD_BYTES
+}
+
+/// Upper bound on the bytes that [`Wal::save_mark`] adds.
+pub(super) fn mark_bytes_max(record: &SnapshotRecord) -> u64 {
+    RECORD_OVERHEAD_BYTES + record.conf_state.as_ref().map_or(0, prost::Message::encoded_len) as u64
+}
+
+impl<D: Disk> Wal<D> {
+    /// Ensures that `bytes` more can be appended. Returns false if the disk is full.
+    pub(super) async fn reserve(&mut self, bytes: u64) -> Result<bool, Fault> {
+        if mutated!(WalWriteNotAllocated) || self.extend(bytes).await? {
+            return Ok(true);
+        }
+        // The record would cross the end of the segment, which cannot grow: start the next segment early.
+        let fits_next = SEGMENT_HEAD_BYTES + bytes <= self.options.segment_bytes;
+        if !fits_next || self.allocation.spare.room() != DiskSpace::Enough {
+            return Ok(false);
+        }
+        self.cut().await?;
+        self.extend(bytes).await
+    }
+
+    /// Classifies the space that is left while there is no next segment, and refills the reserve if it runs out.
+    pub(super) async fn check_reserve(&mut self) -> Result<DiskSpace, Fault> {
+        let floor = self.options.segment_bytes / ELECTION_SHARE;
+        let has_reserve = self.has_allocated(floor) || self.extend(2 * floor).await? || self.has_allocated(floor);
+        Ok(if has_reserve { DiskSpace::None } else { DiskSpace::Exhausted })
+    }
+
+    fn has_allocated(&self, bytes: u64) -> bool {
+        self.end.offset + self.end.pending.len() as u64 + bytes <= self.allocation.active_bytes
+    }
+
+    /// Grows the active segment, if necessary, until `bytes` more fit. Returns false if the disk is full.
+    async fn extend(&mut self, bytes: u64) -> Result<bool, Fault> {
+        if self.has_allocated(bytes) {
+            return Ok(true);
+        }
+        self.unless_failed()?;
+        let tail = self.tail();
+        self.allocation.active_bytes = tail.file.size().await.map_err(Fault::disk("read the length of", &tail.path))?;
+        if self.has_allocated(bytes) {
+            return Ok(true);
+        }
+        let needed = self.end.offset + self.end.pending.len() as u64 + bytes;
+        // A segment that repair has truncated gets its full length back in one step.
+        let full_length = Some(self.options.segment_bytes).filter(|length| needed < *length);
+        for length in full_length.into_iter().chain([needed]) {
+            // Fewer zeros than a frame head would be read as a torn write.
+            let (length, tail) = (length.next_multiple_of(FRAME_HEAD_BYTES), self.tail());
+            match tail.file.allocate(length).await.map_err(Fault::disk("preallocate", &tail.path)) {
+                Ok(()) => {
+                    self.allocation.active_bytes = length;
+                    return Ok(true);
+                }
+                Err(fault) if fault.is_no_room() => {}
+                Err(fault) => return Err(fault),
+            }
+        }
+        Ok(false)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use detcd_core::ids::{Index, MemberId, Term};
+    use detcd_core::raft::snapshot::Snapshot;
+    use detcd_core::raft::{Configuration, Entry, EntryKind, HardState, LogPosition};
+
+    use super::super::fuzz::ready;
+    use super::super::{Metadata, NOTHING, Options};
+    use super::*;
+    use crate::disk::MemoryDisk;
+
+    #[test]
+    fn size_estimates_cover_records_with_the_longest_encoding() {
+        let (term, index) = (Term(u64::MAX), Index(u64::MAX));
+        let entry = Entry { term, index, kind: EntryKind::ConfChange, payload: vec![1; 3_000_001].into() };
+        let mut configuration = Configuration::default();
+        configuration.voters.extend((0..9).map(|number| MemberId(u64::MAX - number)));
+        let writes = [
+            Write { hard_state: Some(HardState { term, vote: Some(MemberId(u64::MAX)), commit: index }), ..NOTHING },
+            Write { entries: vec![entry; 9], ..NOTHING },
+            Write { snapshot: Some(Snapshot { mark: LogPosition { term, index }, configuration }), ..NOTHING },
+        ];
+        for write in writes {
+            let (options, metadata) = (Options { dir: "wal".into(), segment_bytes: 512 }, MemberId(1));
+            let metadata = Metadata { member: metadata, cluster: 2 };
+            let mut wal = ready(Wal::create(MemoryDisk::new(), options, metadata, &NOTHING)).unwrap();
+            wal.append(&write);
+            assert!(wal.pending_bytes() as u64 <= write_bytes_max(&write));
+        }
+    }
+}
