@@ -35,7 +35,7 @@ use crate::auth::authenticator::TokenKind;
 use crate::log::{Format, Line, Output, Severity};
 use crate::watch;
 pub use features::Features;
-pub use read::read;
+pub use read::{read, read_bytes};
 pub use refused::Refused;
 pub use tls::Tls;
 

@@ -19,7 +19,7 @@ use std::process::ExitCode;
 use detcd_io::boot::machine::go_arch;
 use detcd_server::config::{self, Config, Logging, Request};
 use detcd_server::flags::help;
-use detcd_server::flags::redact::redacted_args;
+use detcd_server::flags::redact::redacted_command_line;
 use detcd_server::grpc::diagnostics::ProcessInfo;
 use detcd_server::life::Ended;
 use detcd_server::log::{Format, Line, LineQueue, Log, Severity};
@@ -37,14 +37,12 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    let words: Vec<String> = std::env::args_os().map(lossy).collect();
-    let variables: Vec<(String, String)> =
-        std::env::vars_os().map(|(name, value)| (lossy(name), lossy(value))).collect();
-    let outcome = config::read(words.get(1..).unwrap_or_default(), &variables, |path| std::fs::read(path));
+    let words: Vec<OsString> = std::env::args_os().skip(1).collect();
+    let outcome = config::read_bytes(&words, std::env::vars_os(), |path| std::fs::read(path));
     match outcome.result {
         Ok(Request::Help) => print(&help::help(), help::usage()),
         Ok(Request::Version) => print(&help::version(go_arch(std::env::consts::ARCH)), ""),
-        Ok(Request::Start(config)) => start(&config, &told, &words, &outcome.lines, outcome.settings),
+        Ok(Request::Start(config)) => start(&config, &told, &outcome.lines, outcome.settings),
         Err(refused) => {
             let report = refused.report();
             if let Some(log) = open_log(&Logging::default()) {
@@ -55,11 +53,6 @@ fn main() -> ExitCode {
             ExitCode::from(report.exit_code)
         }
     }
-}
-
-/// Text as far as it is text; what is not shows as a replacement character in the refusal.
-fn lossy(text: OsString) -> String {
-    text.to_string_lossy().into_owned()
 }
 
 /// Prints what was asked for; a closed pipe is nobody's failure.
@@ -80,12 +73,12 @@ fn open_log(logging: &Logging) -> Option<Log> {
     None
 }
 
-fn start(config: &Config, told: &Told, words: &[String], lines: &[Line], settings: Vec<String>) -> ExitCode {
+fn start(config: &Config, told: &Told, lines: &[Line], settings: Vec<String>) -> ExitCode {
     let Some(log) = open_log(&config.logging) else { return ExitCode::FAILURE };
     let subscriber = tracing_subscriber::registry().with(log.clone());
     tracing::subscriber::set_global_default(subscriber).expect("nobody else sets the subscriber");
     lines.iter().for_each(|line| log.write(line));
-    log.write(&Line::new(Severity::Info, "Running: ").with("args", redacted_args(words)));
+    log.write(&Line::new(Severity::Info, "Running: ").with("args", redacted_command_line()));
     let info = ProcessInfo { settings, log: log.clone() };
     let ended = lock_memory(config).and_then(|()| run(config, told, &info).map_err(|failure| failure.line()));
     match &ended {

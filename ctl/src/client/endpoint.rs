@@ -3,6 +3,7 @@
 use std::io;
 use std::net::IpAddr;
 
+use detcd_io::boot::url::socket_path;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 
@@ -68,7 +69,7 @@ impl Endpoint {
 
     pub(super) async fn open(&self) -> io::Result<Box<dyn Socket>> {
         match &self.address {
-            Address::Unix(path) => Ok(Box::new(UnixStream::connect(path).await?)),
+            Address::Unix(path) => Ok(Box::new(UnixStream::connect(socket_path(path)).await?)),
             Address::Tcp(host, port) => {
                 let socket = TcpStream::connect((host.as_str(), *port)).await?;
                 socket.set_nodelay(true)?;

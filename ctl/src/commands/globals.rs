@@ -1,10 +1,12 @@
 //! The flags of all commands, their variables, and what they come to.
 
+use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
 use std::rc::Rc;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args};
+use detcd_io::boot::url::escape_non_utf8;
 use detcd_proto::etcdserverpb as pb;
 use detcd_server::config::tls::KeyFiles;
 use domain::resolv::StubResolver;
@@ -22,7 +24,7 @@ use crate::output::{Printer, note};
 pub(super) struct Globals {
     /// The members to ask, with commas between them.
     #[arg(long, default_value = "127.0.0.1:2379", value_delimiter = ',')]
-    endpoints: Vec<String>,
+    endpoints: Vec<OsString>,
     /// The format of the output: simple, fields, json, protobuf or table.
     #[arg(short, long, default_value = "simple", value_name = "FORMAT")]
     write_out: String,
@@ -56,13 +58,13 @@ pub(super) struct Globals {
 struct Security {
     /// The authorities that sign the members' certificates. Without it, those of the system.
     #[arg(long, value_name = "FILE")]
-    cacert: Option<String>,
+    cacert: Option<OsString>,
     /// This client's certificate.
     #[arg(long, value_name = "FILE")]
-    cert: Option<String>,
+    cert: Option<OsString>,
     /// The key of that certificate.
     #[arg(long = "key", value_name = "FILE")]
-    key_file: Option<String>,
+    key_file: Option<OsString>,
     /// With false, endpoints without a scheme get TLS even if no certificate is named.
     #[arg(long, default_value = "true")]
     insecure_transport: bool,
@@ -96,11 +98,12 @@ impl Globals {
         let Self { security, discovery, limits, .. } = self;
         let printer = Printer::new(&self.write_out, self.hex, self.raw)?;
         for (flag, file) in [("cert", &security.cert), ("key", &security.key_file), ("cacert", &security.cacert)] {
-            if file.as_deref() == Some("") {
+            if file.as_ref().is_some_and(|file| file.is_empty()) {
                 return Err(Exit::BAD_ARGUMENTS.because(format!("empty string is passed to --{flag} option")));
             }
         }
-        let names = discovery.endpoints().await?.unwrap_or(self.endpoints);
+        let listed = || self.endpoints.iter().map(|name| escape_non_utf8(name)).collect();
+        let names = discovery.endpoints().await?.unwrap_or_else(listed);
         let names = names.iter().filter(|name| !name.trim().is_empty());
         let endpoints = names.map(|name| Endpoint::parse(name)).collect::<Outcome<_>>()?;
         let tls = Tls::new(TlsOptions {
@@ -164,11 +167,11 @@ impl Context {
 }
 
 /// Scripts write an empty text for what they do not use.
-pub(super) fn given(text: Option<String>) -> Option<String> {
-    text.filter(|text| !text.is_empty())
+pub(super) fn given<T: AsRef<OsStr>>(text: Option<T>) -> Option<T> {
+    text.filter(|text| !text.as_ref().is_empty())
 }
 
-pub(super) fn identity(certificate: Option<String>, key: Option<String>) -> Outcome<Option<KeyFiles>> {
+pub(super) fn identity(certificate: Option<OsString>, key: Option<OsString>) -> Outcome<Option<KeyFiles>> {
     match (given(certificate), given(key)) {
         (Some(certificate), Some(key)) => Ok(Some(KeyFiles { certificate: certificate.into(), key: key.into() })),
         (None, None) => Ok(None),

@@ -1,12 +1,14 @@
 //! `make-mirror`.
 
 use std::cell::Cell;
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
+use detcd_io::boot::url::escape_non_utf8;
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::mvccpb::KeyValue;
 use pb::request_op::Request;
@@ -48,16 +50,16 @@ pub(super) struct MakeMirror {
 #[derive(Args, Clone)]
 struct Destination {
     /// An endpoint of the other cluster.
-    destination: String,
+    destination: OsString,
     /// As --cacert, for the destination.
     #[arg(long, value_name = "FILE")]
-    dest_cacert: Option<String>,
+    dest_cacert: Option<OsString>,
     /// As --cert, for the destination.
     #[arg(long, value_name = "FILE")]
-    dest_cert: Option<String>,
+    dest_cert: Option<OsString>,
     /// As --key, for the destination.
     #[arg(long, value_name = "FILE")]
-    dest_key: Option<String>,
+    dest_key: Option<OsString>,
     /// As --insecure-transport, for the destination.
     #[arg(long, default_value = "true")]
     dest_insecure_transport: bool,
@@ -79,7 +81,7 @@ impl Destination {
         })?;
         let credentials = credentials(self.dest_user, self.dest_password, "Destination Password: ")?;
         let config = Config { tls, credentials, limits: source.limits.clone(), is_traced: source.is_traced };
-        Client::new(Rc::new(config), vec![Endpoint::parse(&self.destination)?]).await
+        Client::new(Rc::new(config), vec![Endpoint::parse(&escape_non_utf8(&self.destination))?]).await
     }
 }
 

@@ -5,5 +5,6 @@ mod client;
 mod files;
 mod member;
 mod past;
+mod paths;
 mod quota;
 mod reports;

@@ -5,7 +5,10 @@
 //! text is kept as given (the scheme in lower case) and never normalised.
 
 use core::fmt;
+use std::ffi::{OsStr, OsString};
 use std::net::IpAddr;
+use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::path::PathBuf;
 
 /// How a listener or a peer is reached.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
@@ -166,6 +169,36 @@ impl fmt::Display for Url {
     }
 }
 
+/// An argument as text. Bytes that are not UTF-8 are percent-encoded, which [`socket_path`] reverses.
+#[must_use]
+pub fn escape_non_utf8(argument: &OsStr) -> String {
+    let mut text = String::new();
+    for chunk in argument.as_bytes().utf8_chunks() {
+        text.push_str(chunk.valid());
+        text.extend(chunk.invalid().iter().map(|byte| format!("%{byte:02X}")));
+    }
+    text
+}
+
+/// The file that the path of a Unix socket URL names: percent-decoded, as in Go.
+#[must_use]
+pub fn socket_path(text: &str) -> PathBuf {
+    let digit = |byte: &u8| char::from(*byte).to_digit(16);
+    let (mut path, mut rest) = (Vec::new(), text.as_bytes());
+    while let [first, tail @ ..] = rest {
+        let decoded = match rest {
+            [b'%', high, low, tail @ ..] => {
+                digit(high).zip(digit(low)).map(|(high, low)| ((high * 16 + low) as u8, tail))
+            }
+            _ => None,
+        };
+        let (byte, tail) = decoded.unwrap_or((*first, tail));
+        path.push(byte);
+        rest = tail;
+    }
+    OsString::from_vec(path).into()
+}
+
 /// Parses a comma separated list and sorts it. Repetitions stay: whoever needs a set removes them.
 ///
 /// # Errors
@@ -256,6 +289,14 @@ fn check_authority(authority: &str) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn socket_paths_are_percent_decoded() {
+        let path = OsStr::from_bytes(b"/run/\xc3\xa9\xff\xc3");
+        assert_eq!(escape_non_utf8(path), "/run/é%FF%C3");
+        assert_eq!(socket_path("/run/é%FF%c3").as_os_str(), path);
+        assert_eq!(socket_path("a%20b%zz%+1%2").as_os_str(), "a b%zz%+1%2");
+    }
 
     #[test]
     fn urls_are_accepted_and_refused_in_etcds_words() {

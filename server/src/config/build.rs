@@ -54,7 +54,7 @@ pub fn build(
     }
     let local_address = features::local_address(settings, &advertise_peer, lines);
     let asked = asked(settings, advertise_peer.clone());
-    let data = data(settings, &asked.name, lines);
+    let data = data(settings, lines);
     let tls = tls::build(settings, &data.places.data_dir);
     let memory = memory::build(settings, &open, lines)?;
     Ok(Config {
@@ -142,17 +142,16 @@ fn asked(settings: &Settings, advertise_peer_urls: Vec<Url>) -> StartOptions {
     }
 }
 
-fn data(settings: &Settings, name: &str, lines: &mut Vec<Line>) -> Data {
-    let mut data_dir = settings.text("data-dir").to_owned();
-    if data_dir.is_empty() {
-        data_dir = format!("{name}.etcd");
+fn data(settings: &Settings, lines: &mut Vec<Line>) -> Data {
+    let data_dir = settings.path("data-dir").unwrap_or_else(|| {
+        let mut data_dir = settings.bytes("name").to_owned();
+        data_dir.push(".etcd");
         let line = Line::new(Severity::Warn, "'data-dir' was empty; using default");
-        lines.push(line.with("data-dir", data_dir.as_str()));
-    }
-    let wal_dir = settings.text("wal-dir");
-    let wal_dir = if wal_dir.is_empty() { None } else { Some(PathBuf::from(wal_dir)) };
+        lines.push(line.with("data-dir", format!("{}.etcd", settings.text("name"))));
+        PathBuf::from(data_dir)
+    });
     Data {
-        places: MemberPaths::new(PathBuf::from(data_dir), wal_dir),
+        places: MemberPaths::new(data_dir, settings.path("wal-dir")),
         snapshot_entries: settings.unsigned("snapshot-count"),
         catch_up_entries: match settings.unsigned("snapshot-catchup-entries") {
             0 => limits::CATCH_UP_ENTRIES,

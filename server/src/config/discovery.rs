@@ -92,8 +92,8 @@ pub(super) fn build(settings: &Settings, lines: &mut Vec<Line>) -> Result<Option
 fn service(settings: &Settings) -> Result<Service, Invalid> {
     let given = |flag| Some(settings.text(flag)).filter(|text| !text.is_empty());
     let time = |flag| Some(duration(settings, flag)).filter(|time| !time.is_zero());
-    let identity = match (given("discovery-cert"), given("discovery-key")) {
-        (Some(certificate), Some(key)) => Some(KeyFiles { certificate: certificate.into(), key: key.into() }),
+    let identity = match (settings.path("discovery-cert"), settings.path("discovery-key")) {
+        (Some(certificate), Some(key)) => Some(KeyFiles { certificate, key }),
         (None, None) => None,
         _ => return Err(Invalid::HalfPair { certificate: "discovery-cert", key: "discovery-key" }),
     };
@@ -102,7 +102,7 @@ fn service(settings: &Settings) -> Result<Service, Invalid> {
         (None, None) => None,
         _ => return Err(Invalid::DiscoveryLogin),
     };
-    let trusted = given("discovery-cacert").map(PathBuf::from);
+    let trusted = settings.path("discovery-cacert");
     let skips_verification = settings.switch("discovery-insecure-skip-tls-verify");
     let is_secure = identity.is_some()
         || trusted.is_some()

@@ -2,6 +2,7 @@
 //!
 //! Invariant: [`check`] answers in etcd's order and words; [`build`] is only asked for what it has let pass.
 
+use std::ffi::OsStr;
 use std::path::PathBuf;
 
 use serde_json::Value;
@@ -57,13 +58,13 @@ pub fn build(settings: &Settings, lines: &mut Vec<Line>) -> Result<Logging, Refu
         true => Some(rotation(settings.text("log-rotation-config-json"), lines)?),
         false => None,
     };
-    let output = |output: &String| match output.as_str() {
-        "default" | "stderr" => Output::Stderr,
-        "stdout" => Output::Stdout,
-        "systemd/journal" => Output::Journal,
-        path => Output::File { path: PathBuf::from(path), rotation },
+    let output = |output: &OsStr| match output.to_str() {
+        Some("default" | "stderr") => Output::Stderr,
+        Some("stdout") => Output::Stdout,
+        Some("systemd/journal") => Output::Journal,
+        _ => Output::File { path: PathBuf::from(output), rotation },
     };
-    let outputs = settings.texts("log-outputs").iter().map(output).collect();
+    let outputs = settings.paths("log-outputs").into_iter().map(output).collect();
     Ok(Logging { threshold, format, outputs })
 }
 

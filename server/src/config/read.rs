@@ -3,8 +3,11 @@
 //! Invariant: this is the only place that knows the order of the sources – help, leftovers, version, then either the configuration file alone
 //! or the environment under the command line – and it reads nothing but what it is given.
 
+use std::ffi::OsString;
 use std::io;
 use std::path::Path;
+
+use detcd_io::boot::url::escape_non_utf8;
 
 use super::validate::{Origin, validate};
 use super::{Outcome, Refused, Request, build};
@@ -15,15 +18,26 @@ use crate::flags::{environment, file};
 use crate::log::{Line, Severity};
 
 /// Reads the configuration. `words` is the command line without the program's name, `open` reads a file.
-pub fn read(words: &[String], variables: &[(String, String)], open: impl Fn(&Path) -> io::Result<Vec<u8>>) -> Outcome {
+pub fn read_bytes(
+    words: &[OsString],
+    variables: impl Iterator<Item = (OsString, OsString)>,
+    open: impl Fn(&Path) -> io::Result<Vec<u8>>,
+) -> Outcome {
+    let variables: Vec<_> = variables.map(|(name, value)| (escape_non_utf8(&name), value)).collect();
     let (mut lines, mut settings) = (Vec::new(), Vec::new());
-    let result = request(words, variables, open, &mut lines, &mut settings);
+    let result = request(words, &variables, open, &mut lines, &mut settings);
     Outcome { lines, settings, result }
 }
 
+/// [`read_bytes`] for arguments and variables that are UTF-8.
+pub fn read(words: &[String], variables: &[(String, String)], open: impl Fn(&Path) -> io::Result<Vec<u8>>) -> Outcome {
+    let words: Vec<_> = words.iter().map(OsString::from).collect();
+    read_bytes(&words, variables.iter().map(|(name, value)| (name.into(), value.into())), open)
+}
+
 fn request(
-    words: &[String],
-    variables: &[(String, String)],
+    words: &[OsString],
+    variables: &[(String, OsString)],
     open: impl Fn(&Path) -> io::Result<Vec<u8>>,
     lines: &mut Vec<Line>,
     redacted: &mut Vec<String>,
@@ -37,15 +51,14 @@ fn request(
     if typed.switch("version") {
         return Ok(Request::Version);
     }
-    let path = match typed.text("config-file") {
-        "" => variables.iter().find(|(name, _)| name == "ETCD_CONFIG_FILE").map_or("", |(_, path)| path.as_str()),
-        path => path,
-    };
-    let (settings, origin) = if path.is_empty() {
-        environment::read(variables, &mut typed, lines)?;
-        (typed, Origin::CommandLine)
-    } else {
-        (from_file(path, &open, lines)?, Origin::File)
+    let by_variable = variables.iter().find(|(name, _)| name == "ETCD_CONFIG_FILE").map(|(_, path)| path);
+    let path = typed.path("config-file").or_else(|| by_variable.filter(|path| !path.is_empty()).map(Into::into));
+    let (settings, origin) = match path {
+        Some(path) => (from_file(&path, &open, lines)?, Origin::File),
+        None => {
+            environment::read(variables, &mut typed, lines)?;
+            (typed, Origin::CommandLine)
+        }
     };
     validate(&settings, origin, lines)?;
     deprecations(&settings, lines);
@@ -55,17 +68,18 @@ fn request(
 }
 
 fn from_file(
-    path: &str,
+    file: &Path,
     open: impl Fn(&Path) -> io::Result<Vec<u8>>,
     lines: &mut Vec<Line>,
 ) -> Result<Settings, Refused> {
-    let bytes = open(Path::new(path)).map_err(|error| {
+    let path = escape_non_utf8(file.as_os_str());
+    let bytes = open(file).map_err(|error| {
         let cause = match error.kind() {
             io::ErrorKind::NotFound => "no such file or directory".to_owned(),
             io::ErrorKind::PermissionDenied => "permission denied".to_owned(),
             _ => error.to_string(),
         };
-        FileFault::Open { path: path.to_owned(), cause }
+        FileFault::Open { path: path.clone(), cause }
     })?;
     let mut settings = Settings::default();
     file::read(&bytes, &mut settings, lines)?;

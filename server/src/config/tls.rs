@@ -190,7 +190,7 @@ pub(super) fn build(settings: &Settings, data_dir: &std::path::Path) -> Tls {
     if !names.is_empty() {
         peer.allowed = Allowed::Names(names.to_vec());
     }
-    let text = |name| PathBuf::from(settings.text(name));
+    let text = |name| PathBuf::from(settings.bytes(name));
     let shown = KeyFiles { certificate: text("peer-client-cert-file"), key: text("peer-client-key-file") };
     // There are both or neither.
     peer.call_certificate = Some(shown).filter(|shown| !shown.certificate.as_os_str().is_empty());
@@ -206,7 +206,7 @@ pub(super) fn build(settings: &Settings, data_dir: &std::path::Path) -> Tls {
 
 impl Flags<'_> {
     fn path(&self, name: &'static str) -> Option<PathBuf> {
-        Some(self.settings.text(name)).filter(|path| !path.is_empty()).map(PathBuf::from)
+        self.settings.path(name)
     }
 
     fn certificate(&self, data_dir: &std::path::Path) -> Certificate {

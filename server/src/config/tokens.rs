@@ -2,7 +2,9 @@
 //!
 //! The keys of JSON Web Tokens are read here, so that a member without them is refused before anything is touched.
 
+use std::ffi::OsStr;
 use std::io;
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,11 +27,11 @@ pub(super) fn build(
     open: impl Fn(&Path) -> io::Result<Vec<u8>>,
     lines: &mut Vec<Line>,
 ) -> Result<Auth, Invalid> {
-    let text = settings.text("auth-token");
-    let (kind, options) = text.split_once(',').unwrap_or((text, ""));
-    let tokens = match kind {
-        "" => TokenKind::None,
-        "jwt" => TokenKind::Jwt(Arc::new(jwt(options, open, lines)?)),
+    // Bytes, because two of the options are paths.
+    let mut parts = settings.bytes("auth-token").as_bytes().split(|byte| *byte == b',');
+    let tokens = match parts.next().unwrap_or_default() {
+        b"" => TokenKind::None,
+        b"jwt" => TokenKind::Jwt(Arc::new(jwt(parts, open, lines)?)),
         _ => TokenKind::Simple,
     };
     let token_ttl = match settings.unsigned("auth-token-ttl") {
@@ -41,13 +43,20 @@ pub(super) fn build(
     Ok(Auth { tokens, token_ttl, bcrypt_cost: cost.unwrap_or(BCRYPT_COST) })
 }
 
-fn jwt(options: &str, open: impl Fn(&Path) -> io::Result<Vec<u8>>, lines: &mut Vec<Line>) -> Result<Jwt, Invalid> {
-    let (mut method, mut ttl, mut public, mut private) = ("", TTL, Vec::new(), Vec::new());
+fn jwt<'a>(
+    options: impl Iterator<Item = &'a [u8]>,
+    open: impl Fn(&Path) -> io::Result<Vec<u8>>,
+    lines: &mut Vec<Line>,
+) -> Result<Jwt, Invalid> {
+    let (mut method, mut ttl, mut public, mut private) = (String::new(), TTL, Vec::new(), Vec::new());
     let mut unknown = Vec::new();
-    for (name, value) in options.split(',').filter_map(|option| option.split_once('=')) {
-        let read = || open(Path::new(value)).map_err(|error| format!("{value}: {error}"));
+    for option in options {
+        let text = String::from_utf8_lossy(option);
+        let Some((name, value)) = text.split_once('=') else { continue };
+        let path = || Path::new(OsStr::from_bytes(&option[name.len() + 1..]));
+        let read = || open(path()).map_err(|error| format!("{value}: {error}"));
         match name {
-            "sign-method" => method = value,
+            "sign-method" => value.clone_into(&mut method),
             // As if they were not there.
             "ttl" | "pub-key" | "priv-key" if value.is_empty() => {}
             "ttl" => {
@@ -56,13 +65,13 @@ fn jwt(options: &str, open: impl Fn(&Path) -> io::Result<Vec<u8>>, lines: &mut V
             }
             "pub-key" => public = read().map_err(|cause| unusable(name, cause, lines))?,
             "priv-key" => private = read().map_err(|cause| unusable(name, cause, lines))?,
-            _ => unknown.push(name),
+            _ => unknown.push(name.to_owned()),
         }
     }
     if !unknown.is_empty() {
         lines.push(Line::new(Severity::Warn, "unknown JWT options").with("keys", unknown.join(",")));
     }
-    Jwt::new(method, ttl, (&public, &private)).map_err(|why| match why {
+    Jwt::new(&method, ttl, (&public, &private)).map_err(|why| match why {
         KeyError::Method => unusable("sign-method", why.to_string(), lines),
         _ => Invalid::AuthKeys(why),
     })

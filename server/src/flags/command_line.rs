@@ -5,6 +5,11 @@
 //! last of a repeated flag wins, the first bare word ends it all – and clap cannot be talked into them. So the table is walked by these
 //! few lines, and clap only prints the help (`help.rs`).
 
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
+
+use detcd_io::boot::url::escape_non_utf8;
+
 use super::settings::{Settings, Source};
 use super::table::{FLAGS, Kind, position};
 
@@ -58,23 +63,22 @@ pub enum FlagFault {
 ///
 /// # Errors
 /// The first word that cannot be taken.
-pub fn read(words: &[String], settings: &mut Settings) -> Result<Invocation, FlagFault> {
-    let mut words = words.iter();
-    while let Some(word) = words.next() {
+pub fn read(words: &[impl AsRef<OsStr>], settings: &mut Settings) -> Result<Invocation, FlagFault> {
+    let mut words = words.iter().map(AsRef::as_ref);
+    while let Some(bytes) = words.next() {
+        let word = escape_non_utf8(bytes);
         let Some(flag) = word.strip_prefix('-').filter(|flag| !flag.is_empty()) else {
             return Ok(Invocation::Start { left_over: Some(word.clone()) });
         };
         let flag = flag.strip_prefix('-').unwrap_or(flag);
         if flag.is_empty() {
-            return Ok(Invocation::Start { left_over: words.next().cloned() });
+            return Ok(Invocation::Start { left_over: words.next().map(escape_non_utf8) });
         }
         if flag.starts_with(['-', '=']) {
             return Err(FlagFault::Syntax(word.clone()));
         }
-        let (name, value) = match flag.split_once('=') {
-            Some((name, value)) => (name, Some(value)),
-            None => (flag, None),
-        };
+        let name = flag.split_once('=').map_or(flag, |(name, _)| name);
+        let value = bytes.as_bytes().splitn(2, |byte| *byte == b'=').nth(1).map(OsStr::from_bytes);
         let Some(place) = position(name) else {
             let is_help = name == "h" || name == "help";
             return if is_help { Ok(Invocation::Help) } else { Err(FlagFault::NotDefined(name.to_owned())) };
@@ -82,11 +86,11 @@ pub fn read(words: &[String], settings: &mut Settings) -> Result<Invocation, Fla
         let flag = &FLAGS[place];
         let value = match value {
             Some(value) => value,
-            None if flag.is_switch() => "true",
-            None => words.next().map(String::as_str).ok_or(FlagFault::NoValue(flag.name))?,
+            None if flag.is_switch() => OsStr::new("true"),
+            None => words.next().ok_or(FlagFault::NoValue(flag.name))?,
         };
-        settings.set(place, value, Source::CommandLine).map_err(|cause| {
-            let value = value.to_owned();
+        settings.set_bytes(place, value, Source::CommandLine).map_err(|cause| {
+            let value = escape_non_utf8(value);
             if flag.kind == Kind::Bool {
                 FlagFault::Switch { value, name: flag.name, cause }
             } else {

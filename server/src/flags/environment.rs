@@ -3,6 +3,10 @@
 //! Invariant: a variable and a flag never contradict each other silently; an empty variable says nothing. Unknown variables are only warned about, because
 //! orchestrators inject them; their values are not logged, since nobody knows what they hold.
 
+use std::ffi::{OsStr, OsString};
+
+use detcd_io::boot::url::escape_non_utf8;
+
 use super::redact::shown;
 use super::settings::{Settings, Source};
 use super::table::FLAGS;
@@ -36,14 +40,14 @@ pub enum EnvironmentFault {
 /// # Errors
 /// A variable that contradicts a flag, or else the last one (by its flag's name) whose value is wrong.
 pub fn read(
-    variables: &[(String, String)],
+    variables: &[(String, OsString)],
     settings: &mut Settings,
     lines: &mut Vec<Line>,
 ) -> Result<(), EnvironmentFault> {
-    let value_of = |name: &str| variables.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str());
+    let value_of = |name: &str| variables.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_os_str());
     if let Some(value) = value_of(VERSION).filter(|value| !value.is_empty()) {
         let line = Line::new(Severity::Warn, "cannot set special environment variable");
-        lines.push(line.with("key", VERSION).with("value", value));
+        lines.push(line.with("key", VERSION).with("value", escape_non_utf8(value)));
     }
     let mut by_name: Vec<usize> = (0..FLAGS.len()).collect();
     by_name.sort_by_key(|&place| FLAGS[place].name);
@@ -59,15 +63,15 @@ pub fn read(
         let Some(value) = value_of(&variable).filter(|value| !value.is_empty() && variable != VERSION) else {
             continue;
         };
-        match settings.set(place, value, Source::Environment) {
+        match settings.set_bytes(place, value, Source::Environment) {
             Ok(()) => {
                 let line = Line::new(Severity::Info, "recognized and used environment variable");
                 lines.push(
-                    line.with("variable-name", variable.as_str()).with("variable-value", shown(flag.name, value)),
+                    line.with("variable-name", variable.as_str()).with("variable-value", shown_bytes(flag.name, value)),
                 );
             }
             Err(cause) => {
-                let value = shown(flag.name, value);
+                let value = shown_bytes(flag.name, value);
                 fault = Err(EnvironmentFault::Value { value, variable: variable.clone(), cause });
             }
         }
@@ -87,6 +91,10 @@ pub fn read(
         }
     }
     fault
+}
+
+fn shown_bytes(name: &str, value: &OsStr) -> String {
+    shown(name, &escape_non_utf8(value))
 }
 
 /// Would print the version and exit, if it were taken.

@@ -3,8 +3,16 @@
 //! Invariant: a value that opens something is not written to a log, whether the flag that carries it is spelled well or not: names decide,
 //! not the table. A user and password inside a URL go as well.
 
+use detcd_io::boot::url::escape_non_utf8;
+
 /// Stands where a secret was.
 const REDACTED: &str = "<redacted>";
+
+/// This process's command line as text, without secrets.
+#[must_use]
+pub fn redacted_command_line() -> Vec<String> {
+    redacted_args(&std::env::args_os().map(|word| escape_non_utf8(&word)).collect::<Vec<_>>())
+}
 
 /// The words of a command line, fit for a log.
 #[must_use]
@@ -21,12 +29,9 @@ pub fn redacted_args(words: &[String]) -> Vec<String> {
                 return REDACTED.to_owned();
             }
             let (name, value) = flag.split_once('=').map_or((flag, None), |(name, value)| (name, Some(value)));
-            if !is_secret(name) {
-                return without_user(word);
-            }
-            follows = value.is_none();
+            follows = is_secret(name) && value.is_none();
             match value {
-                Some(value) => format!("{}{REDACTED}", &word[..word.len() - value.len()]),
+                Some(value) => format!("{}{}", &word[..word.len() - value.len()], shown(name, value)),
                 None => word.clone(),
             }
         })
@@ -44,15 +49,13 @@ fn is_secret(name: &str) -> bool {
     ["password", "passwd", "secret", "discovery-token", "discovery-user"].iter().any(|part| name.contains(part))
 }
 
-/// Replaces `user:password` in each URL of a list.
+/// Replaces `user:password` in each URL of a list. Endpoints may lack the scheme.
 fn without_user(text: &str) -> String {
     let parts = text.split(',').map(|part| {
-        let Some((scheme, rest)) = part.split_once("://") else {
-            return part.to_owned();
-        };
+        let (scheme, rest) = part.split_at(part.find("://").map_or(0, |at| at + "://".len()));
         let end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
-        match rest[..end].rfind('@') {
-            Some(at) => format!("{scheme}://{REDACTED}{}", &rest[at..]),
+        match rest[..end].rfind('@').filter(|at| !scheme.is_empty() || rest[..*at].contains(':')) {
+            Some(at) => format!("{scheme}{REDACTED}{}", &rest[at..]),
             None => part.to_owned(),
         }
     });
@@ -74,6 +77,7 @@ mod tests {
             ("--no-such-PASSWORD=x", "--no-such-PASSWORD=<redacted>"),
             ("--listen-client-urls=http://u:p@h:1,http://h:2", "--listen-client-urls=http://<redacted>@h:1,http://h:2"),
             ("--initial-cluster a=http://u:p@h:1/x@y", "--initial-cluster a=http://<redacted>@h:1/x@y"),
+            ("--discovery-endpoints=u:p@h:1 --name a@b", "--discovery-endpoints=<redacted>@h:1 --name a@b"),
             ("--initial-cluster-token t", "--initial-cluster-token t"),
         ];
         for (line, expected) in rows {

@@ -4,8 +4,11 @@
 //! downstream asks whether something was set, except where etcd's rules themselves do.
 
 use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::PathBuf;
 
-use detcd_io::boot::url::Url;
+use detcd_io::boot::url::{Url, escape_non_utf8};
 
 use super::redact;
 use super::table::{FLAGS, Flag, Kind, position};
@@ -29,11 +32,13 @@ pub enum Source {
 pub struct Settings {
     values: Vec<Value>,
     sources: Vec<Source>,
+    /// The original bytes of values that are not UTF-8, by their place in the table. Paths are taken from here.
+    non_utf8: BTreeMap<usize, OsString>,
 }
 
 impl Default for Settings {
     fn default() -> Self {
-        Self { values: defaults(), sources: vec![Source::Default; FLAGS.len()] }
+        Self { values: defaults(), sources: vec![Source::Default; FLAGS.len()], non_utf8: BTreeMap::new() }
     }
 }
 
@@ -56,10 +61,23 @@ impl Settings {
         Ok(())
     }
 
+    /// [`Self::set`] for any bytes. The text form of the value has invalid bytes percent-encoded.
+    ///
+    /// # Errors
+    /// As [`Self::set`].
+    pub fn set_bytes(&mut self, place: usize, bytes: &OsStr, source: Source) -> Result<(), String> {
+        self.set(place, &escape_non_utf8(bytes), source)?;
+        if bytes.to_str().is_none() {
+            self.non_utf8.insert(place, bytes.to_owned());
+        }
+        Ok(())
+    }
+
     /// Keeps a value.
     pub fn put(&mut self, place: usize, value: Value, source: Source) {
         self.values[place] = value;
         self.sources[place] = source;
+        self.non_utf8.remove(&place);
     }
 
     /// Each flag with its value.
@@ -92,7 +110,31 @@ impl Settings {
         &self.values[place_of(name)]
     }
 
-    /// A text.
+    /// A text with its original bytes.
+    #[must_use]
+    pub fn bytes(&self, name: &str) -> &OsStr {
+        self.non_utf8.get(&place_of(name)).map_or_else(|| self.text(name).as_ref(), OsString::as_os_str)
+    }
+
+    /// A path, unless it is empty.
+    #[must_use]
+    pub fn path(&self, name: &str) -> Option<PathBuf> {
+        Some(self.bytes(name)).filter(|path| !path.is_empty()).map(PathBuf::from)
+    }
+
+    /// [`Self::texts`] with their original bytes, sorted and without duplicates.
+    #[must_use]
+    pub fn paths(&self, name: &str) -> Vec<&OsStr> {
+        let mut paths: Vec<&OsStr> = match self.non_utf8.get(&place_of(name)) {
+            Some(list) => list.as_bytes().split(|byte| *byte == b',').map(OsStr::from_bytes).collect(),
+            None => self.texts(name).iter().map(OsStr::new).collect(),
+        };
+        paths.sort_unstable();
+        paths.dedup();
+        paths
+    }
+
+    /// A text. Never use it as a path: see [`Self::path`].
     #[must_use]
     pub fn text(&self, name: &str) -> &str {
         match self.value(name) {

@@ -7,11 +7,11 @@ use std::fs;
 
 use detcd_io::store::backend::Backend;
 use detcd_server::context::ServerContext;
+use detcd_server::flags::redact::redacted_command_line;
 use nix::sys::resource::{Resource, getrlimit};
 
 /// The variables, as JSON, in the order of their names.
 pub(crate) fn text<B: Backend>(member: &ServerContext<B>) -> String {
-    let words: Vec<String> = std::env::args().collect();
     let (limit, _) = getrlimit(Resource::RLIMIT_NOFILE).unwrap_or_default();
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let (sys, heap) = (bytes(&status, "VmRSS"), bytes(&status, "RssAnon"));
@@ -19,7 +19,7 @@ pub(crate) fn text<B: Backend>(member: &ServerContext<B>) -> String {
     let mut push = |name: &str, value: &str, end: &str| {
         writeln!(out, "\"{name}\": {value}{end}").expect("a String takes every write");
     };
-    push("cmdline", &serde_json::json!(words).to_string(), ",");
+    push("cmdline", &serde_json::json!(redacted_command_line()).to_string(), ",");
     push("file_descriptor_limit", &limit.to_string(), ",");
     push("memstats", &format!("{{\"Sys\":{sys},\"HeapSys\":{heap}}}"), ",");
     push("raft.status", &raft(member), "");

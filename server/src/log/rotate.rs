@@ -2,8 +2,10 @@
 //!
 //! Invariant: a line is whole in one file, and a full disk or a missing permission never stops the log: what cannot be renamed, compressed or removed stays as it is.
 
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
@@ -96,15 +98,14 @@ fn stamp(time: SystemTime) -> String {
 }
 
 /// What a file's name begins and ends with.
-fn parts(path: &Path) -> (String, String) {
-    let part = |part: Option<&std::ffi::OsStr>| part.unwrap_or_default().to_string_lossy().into_owned();
-    let end = path.extension().map(|end| format!(".{}", end.to_string_lossy())).unwrap_or_default();
-    (format!("{}-", part(path.file_stem())), end)
+fn parts(path: &Path) -> (Vec<u8>, Vec<u8>) {
+    let end = path.extension().map(|end| [b".", end.as_bytes()].concat()).unwrap_or_default();
+    ([path.file_stem().unwrap_or_default().as_bytes(), b"-"].concat(), end)
 }
 
 fn full_path(path: &Path, now: SystemTime) -> PathBuf {
     let (begin, end) = parts(path);
-    path.with_file_name(format!("{begin}{}{end}", stamp(now)))
+    path.with_file_name(OsStr::from_bytes(&[begin, stamp(now).into_bytes(), end].concat()))
 }
 
 /// Removes full files that are too old or too many, and compresses the others.
@@ -113,10 +114,10 @@ fn clean(path: &Path, rotation: Rotation, now: SystemTime) -> io::Result<()> {
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
     let mut full = Vec::new();
     for entry in fs::read_dir(directory)? {
-        let name = entry?.file_name().to_string_lossy().into_owned();
-        let inner = name.strip_suffix(".gz").unwrap_or(&name);
-        let time = inner.strip_prefix(&begin).and_then(|rest| rest.strip_suffix(&end)).filter(|time| is_stamp(time));
-        if let Some(time) = time {
+        let name = entry?.file_name().into_vec();
+        let inner = name.strip_suffix(b".gz").unwrap_or(&name);
+        let time = inner.strip_prefix(&begin[..]).and_then(|rest| str::from_utf8(rest.strip_suffix(&end[..])?).ok());
+        if let Some(time) = time.filter(|time| is_stamp(time)) {
             full.push((time.to_owned(), name));
         }
     }
@@ -124,10 +125,10 @@ fn clean(path: &Path, rotation: Rotation, now: SystemTime) -> io::Result<()> {
     let oldest = now.checked_sub(Duration::from_secs(rotation.days_max.saturating_mul(86_400))).map(stamp);
     for (place, (time, name)) in full.iter().enumerate() {
         let is_late = rotation.days_max > 0 && oldest.as_ref().is_some_and(|oldest| time < oldest);
-        let file = directory.join(name);
+        let file = directory.join(OsStr::from_bytes(name));
         if is_late || (rotation.files_max > 0 && place >= rotation.files_max) {
             fs::remove_file(file)?;
-        } else if rotation.compress && !name.ends_with(".gz") {
+        } else if rotation.compress && !name.ends_with(b".gz") {
             compress(&file)?;
         }
     }

@@ -2,11 +2,10 @@
 
 use std::io;
 use std::net::IpAddr;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use detcd_io::boot::url::{Scheme, Url};
+use detcd_io::boot::url::{Scheme, Url, socket_path};
 
 use super::resolver::Names;
 use super::sockets::{self, Connection};
@@ -58,7 +57,7 @@ pub(super) async fn connect(
         Scheme::Http | Scheme::Https => {
             sockets::connect(&names.find(url.authority(), patience).await?, from, patience).await
         }
-        Scheme::Unix | Scheme::Unixs => sockets::connect_to_path(Path::new(url.authority()), patience).await,
+        Scheme::Unix | Scheme::Unixs => sockets::connect_to_path(&socket_path(url.authority()), patience).await,
     }
 }
 

@@ -1,12 +1,11 @@
 //! Sockets: bound early, served late. Clients get gRPC and HTTP/1.1 on one port or on two, members HTTP/1.1 on another, and who only watches the member a port of its own.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::Path;
 use std::sync::Arc;
 
 use axum::Router;
 use detcd_io::boot::machine::Connections;
-use detcd_io::boot::url::Url;
+use detcd_io::boot::url::{Url, socket_path};
 use detcd_io::store::backend::Backend;
 use detcd_proto::detcdpb::diagnostics_server::DiagnosticsServer;
 use detcd_proto::etcdserverpb::auth_server::AuthServer;
@@ -121,7 +120,8 @@ fn bind_all(urls: &[Url], options: &Sockets, places: &Arc<Places>) -> Result<Vec
             Listener { socket, places: Arc::clone(places) }
         };
         if url.scheme().is_local() {
-            let socket = sockets::listen_at_path(Path::new(url.authority())).map_err(|error| failure(cause(&error)))?;
+            let socket =
+                sockets::listen_at_path(&socket_path(url.authority())).map_err(|error| failure(cause(&error)))?;
             listeners.push(listener(socket));
             continue;
         }

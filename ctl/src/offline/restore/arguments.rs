@@ -1,5 +1,6 @@
 //! The command line of `snapshot restore`, which is etcdutl's, and the moment that is restored.
 
+use std::ffi::OsString;
 use std::net::ToSocketAddrs as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -27,22 +28,22 @@ pub(crate) struct RestoreArguments {
     file: PathBuf,
     /// Where the member's data directory is to be: absent or empty. Without it, NAME.etcd.
     #[arg(long, default_value = "", hide_default_value = true)]
-    data_dir: String,
+    data_dir: OsString,
     /// Where its log is to be, if that lies apart.
     #[arg(long, default_value = "", hide_default_value = true)]
-    wal_dir: String,
+    wal_dir: OsString,
     /// The member's name.
     #[arg(long, default_value = "default")]
-    name: String,
+    name: OsString,
     /// All members of the new cluster, as NAME=URL,…; the same for each of them. Without it, this one alone.
     #[arg(long)]
-    initial_cluster: Option<String>,
+    initial_cluster: Option<OsString>,
     /// What tells the new cluster from others with the same URLs.
     #[arg(long, default_value = "etcd-cluster")]
-    initial_cluster_token: String,
+    initial_cluster_token: OsString,
     /// Where other members reach this one.
     #[arg(long, default_value = "http://localhost:2380")]
-    initial_advertise_peer_urls: String,
+    initial_advertise_peer_urls: OsString,
     /// Takes a file without a checksum: one that was copied from a data directory.
     #[arg(long)]
     skip_hash_check: bool,
@@ -129,13 +130,15 @@ impl RestoreArguments {
 
     /// Fails where a member could not found this cluster either.
     fn into_restore(self, revision: Option<i64>, log: Option<PathBuf>) -> Result<Restore, StartRefusal> {
-        let urls = url::parse_list(&self.initial_advertise_peer_urls)?;
-        let given = |text: String| Some(text).filter(|text| !text.is_empty());
-        let data_dir = given(self.data_dir).unwrap_or_else(|| format!("{}.etcd", self.name));
+        // As the member reads these flags, so that both compute the same ids.
+        let text = url::escape_non_utf8;
+        let (name, urls) = (text(&self.name), url::parse_list(&text(&self.initial_advertise_peer_urls))?);
+        let given = |path: OsString| Some(path).filter(|path| !path.is_empty());
+        let data_dir = given(self.data_dir).unwrap_or_else(|| OsString::from_iter([self.name, ".etcd".into()]));
         let mut options = StartOptions {
-            initial_cluster: self.initial_cluster.unwrap_or_else(|| cluster_of_one(&self.name, &urls)),
-            name: self.name,
-            token: self.initial_cluster_token,
+            initial_cluster: self.initial_cluster.as_deref().map_or_else(|| cluster_of_one(&name, &urls), text),
+            name,
+            token: text(&self.initial_cluster_token),
             state: ClusterState::New,
             advertise_peer_urls: urls,
             learners_max: 0,

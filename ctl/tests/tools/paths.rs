@@ -1,0 +1,48 @@
+//! Paths are bytes: the member and both tools use the file that was named, also if its name is not UTF-8.
+
+use crate::member::{Member, eventually};
+
+/// A shell word for the byte 0xFF.
+const X: &str = r#""$(printf '\377')""#;
+
+#[test]
+fn data_survives_backup_restore_and_export_in_non_utf8_directories() {
+    let mut member = Member::stopped();
+    member.start(&format!("--data-dir d{X} --wal-dir=w{X}"));
+    member
+        .run(&format!("detcdctl put a 1; detcdctl snapshot save b{X}; test -d d{X}/member; ls w{X}/*.wal >/dev/null"));
+    member.stop();
+    member.run(&format!(
+        "detcdutl snapshot status b{X}; detcdutl hashkv d{X}; detcdutl defrag --data-dir d{X}
+         detcdutl export --data-dir d{X} --wal-dir w{X} --output-dir e{X}
+         detcdutl snapshot restore b{X} --data-dir r{X} --wal-dir rw{X}
+         detcdutl snapshot restore b{X} --name n{X}; test -d n{X}.etcd"
+    ));
+    for flags in [format!("--data-dir r{X} --wal-dir rw{X}"), format!("--data-dir e{X}"), format!("--name n{X}")] {
+        member.start(&flags);
+        assert_eq!(member.run("detcdctl get a"), "a\n1\n", "{flags}");
+    }
+}
+
+#[test]
+fn variables_keys_sockets_and_log_files_may_have_non_utf8_paths() {
+    let member = Member::stopped();
+    member.run(&format!("echo secret > jwt{X}; echo 'name: from-file' > conf{X}; echo 'max-txn-ops: x' >> conf{X}"));
+    member.refuses(&format!("detcd --config-file conf{X}"), 1, "max-txn-ops");
+    member.refuses(&format!("ETCD_CONFIG_FILE=conf{X} detcd"), 1, "max-txn-ops");
+    let _running = member.spawn(
+        &format!(
+            "env ETCD_DATA_DIR=d{X} ETCD_{X}={X} detcd --listen-peer-urls unix://p:1 --auto-tls \
+             --listen-client-urls unix://c{X}:1,unixs://localhost:1 --advertise-client-urls unix://c{X}:1 \
+             --auth-token jwt,sign-method=HS256,priv-key=jwt{X} --log-outputs stderr,log{X}"
+        ),
+        "log",
+    );
+    eventually(|| ["ready to serve", "fatal"].iter().any(|end| member.read("log").contains(end)));
+    member.run(&format!("test -S c{X}:1; test -s log{X}; ETCDCTL_ENDPOINTS=unix://c{X}:1 detcdctl put a 1"));
+    let files = format!("d{X}/fixtures/client");
+    member.run(&format!(
+        "ETCDCTL_ENDPOINTS=unixs://localhost:1 ETCDCTL_KEY={files}/key.pem \
+         detcdctl --cert {files}/cert.pem --cacert {files}/cert.pem --insecure-skip-tls-verify get a"
+    ));
+}
