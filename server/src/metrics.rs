@@ -214,8 +214,7 @@ impl Metrics {
         kept::add_promotions(&mut out, member.counters());
         auth::add(&mut out, &member.counters().refusals);
         corruption::add(&mut out, &member.counters().corruption, member.store().is_auth_enabled());
-        let tenants = member.store().tenants().clone();
-        tenants::add(&mut out, &tenants);
+        tenants::add(&mut out, member.store());
         memory::add(&mut out, member.driver().memory());
         kept::add_driver(&mut out, member.driver().gauges().counted());
         peers::add(&mut out, member.identity().member, &self.inner.sources.peers);

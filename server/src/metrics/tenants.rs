@@ -1,12 +1,40 @@
 //! What each prefix with a quota may have, has, and was refused.
+//!
+//! `/metrics` needs no credentials. With authentication on, the `prefix` label is therefore an id that says nothing
+//! about the prefix. A hash would not do, because prefixes are easy to guess.
 
-use detcd_core::tenant::{Quota, Resource, Tenants};
+use std::collections::BTreeMap;
+
+use detcd_core::ids::Revision;
+use detcd_core::mvcc::View as _;
+use detcd_core::tenant::{QUOTAS, Quota, Resource, Tenants};
+use detcd_io::store::Store;
+use detcd_io::store::backend::Backend;
 
 use super::families::Families;
 
-pub(super) fn add(out: &mut Families, tenants: &Tenants) {
-    let all: Vec<_> =
-        tenants.all().iter().map(|(prefix, tenant)| (prefix.escape_ascii().to_string(), tenant)).collect();
+/// The `prefix` label of each tenant. An id is `id:` and the create revision of the quota's key, so it is the same on
+/// every member and after a restart. Further quotas of the same transaction get `.2`, `.3`, in key order.
+fn prefix_labels<B: Backend>(store: &Store<B>, tenants: &Tenants) -> Vec<String> {
+    let prefixes = tenants.all().keys();
+    if !store.is_auth_enabled() {
+        return prefixes.map(|prefix| prefix.escape_ascii().to_string()).collect();
+    }
+    let (view, mut counts) = (store.view(), BTreeMap::new());
+    let id = |prefix: &bytes::Bytes| {
+        let key = view.key_at(&[QUOTAS, prefix].concat(), Revision::end_of(view.current()));
+        let created = key.map_or(0, |key| key.created);
+        match *counts.entry(created).and_modify(|count| *count += 1).or_insert(1) {
+            1 => format!("id:{created}"),
+            count => format!("id:{created}.{count}"),
+        }
+    };
+    prefixes.map(id).collect()
+}
+
+pub(super) fn add<B: Backend>(out: &mut Families, store: &Store<B>) {
+    let tenants = store.tenants().clone();
+    let all: Vec<_> = prefix_labels(store, &tenants).into_iter().zip(tenants.all().values()).collect();
     let mut series =
         out.gauges("etcd_server_prefix_quota", "Bytes, keys and requests a second that a prefix may have.");
     for (prefix, tenant) in &all {

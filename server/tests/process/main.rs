@@ -7,6 +7,7 @@ mod auth;
 mod cluster;
 mod compaction;
 mod descriptors;
+mod disclosure;
 mod discovery;
 mod disks;
 mod foreign;
