@@ -1,6 +1,7 @@
 //! What a member tells its cluster after a start: its name and client URLs, and, once, the cluster's version.
 //!
-//! Both go through the log like any request, in etcd's order. Clients are served only after the attributes are applied.
+//! Both go through the log like any request, in etcd's order. Clients are served only after the attributes are applied,
+//! unless a full disk prevents that.
 
 use std::time::Duration;
 
@@ -32,8 +33,50 @@ const REASONS_MAX: usize = 8;
 /// The pause between two looks for the first leader, for which the member's clients wait.
 const LEADER_POLL: Duration = Duration::from_millis(10);
 
-/// Publishes until it is applied.
+/// Returns when the member may serve clients.
 pub async fn publish<B: Backend>(member: &ServerContext<B>, client_urls: &[String]) {
+    tokio::select! {
+        biased;
+        () = publish_attributes(member, client_urls) => return,
+        () = blocked_by_full_disk(member) => {}
+    }
+    tracing::warn!("the disk is full; serving reads before the member's attributes are published");
+    let (member, client_urls) = (member.clone(), client_urls.to_vec());
+    tokio::spawn(async move {
+        tokio::select! {
+            biased;
+            () = member.driver().stopped() => {}
+            () = publish_attributes(&member, &client_urls) => {}
+        }
+    });
+}
+
+/// Returns once a member that has served before cannot write entries, and has caught up as far as it can.
+async fn blocked_by_full_disk<B: Backend>(member: &ServerContext<B>) {
+    let gauges = member.driver().gauges();
+    loop {
+        tokio::time::sleep(AGAIN).await;
+        if !gauges.is_reserve_exhausted() {
+            continue;
+        }
+        // A new member's store may still lack the cluster's users and permissions.
+        if member.store().membership().get(member.identity().member).is_none_or(|own| own.name.is_empty()) {
+            continue;
+        }
+        // A follower that cannot store the leader's newest entries never passes the barrier.
+        let barrier = async {
+            while member.read_barrier(&Caller::MEMBER).await.is_err() {
+                tokio::time::sleep(AGAIN).await;
+            }
+        };
+        if tokio::time::timeout(member.limits().timeout, barrier).await.is_ok() || gauges.is_reserve_exhausted() {
+            return;
+        }
+    }
+}
+
+/// Publishes until it is applied.
+async fn publish_attributes<B: Backend>(member: &ServerContext<B>, client_urls: &[String]) {
     let attributes =
         membershippb::Attributes { name: member.identity().name.clone(), client_urls: client_urls.to_vec() };
     let set = membershippb::ClusterMemberAttrSetRequest {

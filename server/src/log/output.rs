@@ -63,7 +63,20 @@ impl OpenFault {
 /// # Errors
 /// The first file that cannot be opened.
 pub fn open(outputs: &[Output]) -> Result<Box<dyn Write + Send>, OpenFault> {
-    let mut opened = outputs.iter().map(open_one).collect::<Result<Vec<_>, _>>()?;
+    let mut opened = Vec::new();
+    let mut has_stderr = outputs.contains(&Output::Stderr);
+    for output in outputs {
+        match open_one(output) {
+            // A full disk must not prevent a start.
+            Err(fault) if matches!(fault.cause.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
+                let _ = writeln!(io::stderr(), "{fault}; logging to stderr instead until the next restart");
+                if !std::mem::replace(&mut has_stderr, true) {
+                    opened.push(open_one(&Output::Stderr)?);
+                }
+            }
+            one => opened.push(one?),
+        }
+    }
     Ok(if opened.len() == 1 { opened.remove(0) } else { Box::new(Several(opened)) })
 }
 
