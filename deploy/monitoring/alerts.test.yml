@@ -339,6 +339,25 @@ tests:
               next_step: Follow the hint in its log before you restart it.
       - {alertname: DetcdCertificateUnusable, eval_time: 14m}
 
+  - name: a disk that stays full, until space is freed
+    interval: 1m
+    input_series:
+      - series: etcd_disk_full{job="detcd", instance="a"}
+        values: 0 1 0 1 1 1 0
+      - series: etcd_disk_full{job="detcd", instance="b"}
+        values: 0x6
+    alert_rule_test:
+      - {alertname: DetcdDiskFull, eval_time: 1m}
+      - alertname: DetcdDiskFull
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {job: detcd, instance: a, severity: critical}
+            exp_annotations:
+              summary: a refuses writes because its disk is full.
+              cause: The file system of its data directory or WAL directory has no space left.
+              next_step: Free space on that file system, or delete keys and run `detcdctl compaction`. No restart is needed.
+      - {alertname: DetcdDiskFull, eval_time: 6m}
+
   - name: a team at its quota
     interval: 1m
     input_series:

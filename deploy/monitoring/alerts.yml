@@ -142,6 +142,15 @@ groups:
           cause: A port was taken, or its data directory or its cluster refused it.
           next_step: Follow the hint of the fatal lines in its log, or the next start may fail too.
 
+      - alert: DetcdDiskFull
+        expr: max by (job, instance) (etcd_disk_full{job=~".*etcd.*"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} refuses writes because its disk is full."
+          cause: The file system of its data directory or WAL directory has no space left.
+          next_step: Free space on that file system, or delete keys and run `detcdctl compaction`. No restart is needed.
+
       - alert: DetcdCertificateEndsSoon
         expr: min by (job, instance, file) (etcd_network_tls_certificate_expiry_timestamp_seconds{job=~".*etcd.*"}) - time() < 14 * 86400
         for: 5m

@@ -496,7 +496,7 @@ impl<B: Backend> ServerContext<B> {
         let waited = tokio::time::timeout(self.inner.limits.timeout, proposing).await;
         let answer = match waited {
             Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(why)) => Err(status::status(status::unanswered(why))),
+            Ok(Err(why)) => Err(status::of_proposal(why)),
             // A request that finds no leader is never proposed and keeps the bare text; one that was proposed, to a leader that is lost by now, gets etcd's.
             Err(_) if leaderless.load(Ordering::Relaxed) => Err(Refused::DeadlineExceeded.into()),
             Err(_) => Err(self.why_late(began).into()),

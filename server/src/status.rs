@@ -211,6 +211,29 @@ pub fn status((code, text): (Code, &'static str)) -> Status {
     Status::new(code, text)
 }
 
+/// Response metadata that tells apart refusals which share etcd's text `database space exceeded`.
+pub const CAUSE_KEY: &str = "detcd-cause";
+/// The member's disk is full.
+pub const CAUSE_DISK_FULL: &str = "disk-full";
+/// A prefix has reached its quota.
+pub const CAUSE_PREFIX_QUOTA: &str = "prefix-quota";
+/// Listed in the errors of a Status response while the disk is full.
+pub const DISK_FULL: &str = "etcdserver: disk is full";
+
+/// `database space exceeded`, for a cause other than the backend quota.
+#[must_use]
+pub fn no_space(cause: &'static str) -> Status {
+    let mut status = status(rejected(Rejected::NoSpace));
+    status.metadata_mut().insert(CAUSE_KEY, tonic::metadata::MetadataValue::from_static(cause));
+    status
+}
+
+/// The status of a proposal that was refused or got no response.
+#[must_use]
+pub fn of_proposal(why: ProposeError) -> Status {
+    if why == ProposeError::NoSpace { no_space(CAUSE_DISK_FULL) } else { status(unanswered(why)) }
+}
+
 impl From<Refused> for Status {
     fn from(why: Refused) -> Self {
         status(refused(why))

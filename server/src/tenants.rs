@@ -10,7 +10,6 @@ use detcd_core::apply::permit::{self, Action};
 use detcd_core::command::{Command, DeleteRangeRequest, Op, PutRequest, TxnRequest};
 use detcd_core::mvcc::key_range::KeyRange;
 use detcd_core::mvcc::{KeyValue, ReadPoint, View as _};
-use detcd_core::reply::Rejected;
 use detcd_core::tenant::{Demand, Exceeded, QUOTAS, Resource, TENANTS_MAX, Usage};
 use detcd_io::clock::Instant;
 use detcd_io::codec::quota;
@@ -222,10 +221,10 @@ impl<B: Backend> ServerContext<B> {
         }
         let delay = self.store().tenants().refuse(exceeded, began.elapsed());
         hold_back(caller, delay).await;
-        status::status(match exceeded.resource {
-            Resource::Rate => status::unanswered(ProposeError::TooManyRequests),
-            Resource::Bytes | Resource::Keys => status::rejected(Rejected::NoSpace),
-        })
+        match exceeded.resource {
+            Resource::Rate => status::of_proposal(ProposeError::TooManyRequests),
+            Resource::Bytes | Resource::Keys => status::no_space(status::CAUSE_PREFIX_QUOTA),
+        }
     }
 }
 

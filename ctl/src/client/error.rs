@@ -27,7 +27,7 @@ const HINTS: [(&str, &str); 17] = [
     ("root user does not exist", "make one first: detcdctl user add root"),
     (
         "database space exceeded",
-        "detcdctl top shows what fills the store; then compaction, defrag and alarm disarm. Without an alarm, the disk is full or the prefix is at its quota (detcdctl quota list, as root)",
+        "the store has reached its backend quota: detcdctl top shows what fills it; then run compaction, defrag and alarm disarm",
     ),
     ("has been compacted", "ask for a later revision; an older backup may have this one (detcdutl history)"),
     ("future revision", "detcdctl endpoint status -w fields shows the revision"),
@@ -41,6 +41,24 @@ const HINTS: [(&str, &str); 17] = [
     ("not supported for learner", "name a voting member in --endpoints"),
     ("corrupt cluster", "members hold different data: detcdctl alarm list names the one to replace"),
 ];
+
+/// The next step for each cause that a member reports beside `database space exceeded`.
+const CAUSE_HINTS: [(&str, &str); 2] = [
+    (
+        status::CAUSE_DISK_FULL,
+        "the member's disk is full: free space on its file system, or delete keys and run compaction; writes resume by themselves. detcdctl endpoint status --explain names the member",
+    ),
+    (
+        status::CAUSE_PREFIX_QUOTA,
+        "the key's prefix has reached its quota: delete keys below it, or raise the quota (detcdctl quota list and quota set, as root)",
+    ),
+];
+
+fn hint_of(status: &Status) -> Option<&'static str> {
+    let cause = status.metadata().get(status::CAUSE_KEY);
+    let of_cause = CAUSE_HINTS.iter().find(|(name, _)| cause.is_some_and(|cause| cause == name));
+    of_cause.or_else(|| HINTS.iter().find(|(part, _)| status.message().contains(part))).map(|(_, hint)| *hint)
+}
 
 impl CallError {
     pub(crate) fn is(&self, why: Rejected) -> bool {
@@ -78,7 +96,7 @@ impl CallError {
 
     fn hint(&self) -> Option<String> {
         let hint = match self {
-            Self::Status(status) => HINTS.iter().find(|(part, _)| status.message().contains(part))?.1,
+            Self::Status(status) => hint_of(status)?,
             Self::Lost(_) => "the connection broke; a write may have been carried out all the same",
             Self::Deadline(Some(cause)) => cause,
             Self::Deadline(None) => {
@@ -128,5 +146,22 @@ impl fmt::Display for CallError {
 impl From<CallError> for Failure {
     fn from(error: CallError) -> Self {
         Self { hint: error.hint(), ..Exit::ERROR.because(error) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_disk_a_backend_quota_and_a_prefix_quota_have_different_hints() {
+        for (error, expected) in [
+            (status::no_space(status::CAUSE_DISK_FULL), "the member's disk is full"),
+            (status::status(status::rejected(Rejected::NoSpace)), "the store has reached its backend quota"),
+            (status::no_space(status::CAUSE_PREFIX_QUOTA), "the key's prefix has reached its quota"),
+        ] {
+            let hint = CallError::from(error).hint().unwrap();
+            assert!(hint.starts_with(expected), "{hint}");
+        }
     }
 }

@@ -65,10 +65,20 @@ pub(super) fn findings(all: &[Observed]) -> Vec<String> {
             Ok(metrics) => [disk(metrics), clock(metrics)],
             Err(failure) => [Some(format!("was not checked for a slow disk or clock: {}", failure.message)), None],
         };
-        let own = [raft(&one.status, committed), room(&one.status)].into_iter().chain(of_machine).flatten();
+        let own = [full_disk(&one.status), raft(&one.status, committed), room(&one.status)]
+            .into_iter()
+            .chain(of_machine)
+            .flatten();
         found.extend(own.map(|finding| format!("{} {finding}", one.endpoint)));
     }
     found
+}
+
+fn full_disk(status: &pb::StatusResponse) -> Option<String> {
+    status.errors.iter().any(|error| error == detcd_server::status::DISK_FULL).then(|| {
+        "has a full disk and refuses writes: free space on its file system, or delete keys and run compaction"
+            .to_owned()
+    })
 }
 
 fn raft(status: &pb::StatusResponse, committed: u64) -> Option<String> {
@@ -135,11 +145,13 @@ mod tests {
             raft_index: 7,
             raft_applied_index: 7,
             db_size: 80,
+            errors: vec![detcd_server::status::DISK_FULL.to_owned()],
             ..ill.status
         };
         let found = findings(&[member("a", 990, 1), ill]);
         let expected = [
             "versions differ",
+            "b has a full disk",
             "b lags by 4993",
             "b has used 80%",
             "b has a slow disk: 11 of",

@@ -113,6 +113,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         let (store, gauges) = (self.member.store(), self.member.driver().gauges());
         let size = store.size();
         let leader = gauges.leader();
+        let disk_full = gauges.no_room().then(|| status::DISK_FULL.to_owned());
         respond(pb::StatusResponse {
             header: Some(self.member.header(store.current())),
             version: VERSION.to_owned(),
@@ -121,7 +122,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
             raft_index: gauges.committed().0,
             raft_term: gauges.term().0,
             raft_applied_index: gauges.applied().0,
-            errors: errors(leader.is_none(), &store.alarms()),
+            errors: errors(leader.is_none(), &store.alarms()).into_iter().chain(disk_full).collect(),
             db_size_in_use: i64::try_from(size.in_use).unwrap_or(i64::MAX),
             is_learner: self.member.is_learner(),
             storage_version: store.storage_version().map_or(String::new(), |version| version.to_string()),

@@ -47,6 +47,7 @@ var faults = []fault{
 		ours:  []string{"DetcdStoreNearQuota", "DetcdStoreFull", "DetcdRequestsFail"},
 		etcds: []string{"etcdDatabaseQuotaLowSpace", "etcdExcessiveDatabaseGrowth", "etcdHighNumberOfFailedGRPCRequests"},
 	},
+	{name: "full-disk", clusters: oneDetcd, make: fillDisk, ours: []string{"DetcdDiskFull"}},
 	{name: "fragmentation", clusters: oneDetcd, make: fragmentStore, etcds: []string{"etcdDatabaseHighFragmentationRatio"}},
 	{
 		name: "corruption", clusters: []string{"ddd", "eee"}, flags: []string{"--corrupt-check-time=2s"}, make: spoilStore,

@@ -58,6 +58,28 @@ func (s *stage) delaySyncs(by time.Duration) error {
 	return errors.Join(os.Rename(usual, slow), os.Symlink(slow, usual))
 }
 
+// fillDisk restarts the subject under strace, which fails the allocation of the next WAL segment with ENOSPC.
+func fillDisk(_ context.Context, s *stage) error {
+	dir, err := filepath.EvalSymlinks(s.subject.DataDir())
+	if err != nil {
+		return err
+	}
+	spare := filepath.Join(dir, "member", "wal", "0.tmp")
+	strace := []string{
+		"--daemonize", "--follow-forks", "--seccomp-bpf", "--output=allocations.txt",
+		"--trace=fallocate", "--inject=fallocate:error=ENOSPC", "--trace-path", spare,
+	}
+	s.subject.Kill()
+	if err := os.Remove(spare); err != nil {
+		return err
+	}
+	s.subject.Become(s.subject.Name, "strace", s.subject.DataDir())
+	s.subject.Words = func(_ *process.Member, words []string) ([]string, error) {
+		return slices.Concat(strace, []string{s.config.Binaries.Detcd}, words), nil
+	}
+	return s.subject.Launch()
+}
+
 // storeIn is the file of the subject's store in a data directory.
 func (s *stage) storeIn(dir string) string {
 	if s.isOfDetcd() {

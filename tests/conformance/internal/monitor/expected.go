@@ -24,6 +24,8 @@ var Own = []string{
 	"etcd_server_memory_peak_bytes",
 	"etcd_server_memory_refusals_total",
 	"etcd_disk_unsafe_no_fsync",
+	"etcd_disk_full",
+	"etcd_disk_reserve_exhausted",
 	"etcd_bootstrap_errors_total",
 	"etcd_discovery_token_reuse_total",
 	"etcd_disk_unsafe_no_fsync",
