@@ -2,6 +2,8 @@
 //!
 //! A member stops with what failed, on which file, and what to do; its next start has everything that was acknowledged.
 
+mod full;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};

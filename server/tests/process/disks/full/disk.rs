@@ -1,0 +1,62 @@
+//! A small loop-mounted file system that a test can fill.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use nix::fcntl::{FallocateFlags, fallocate};
+
+const BLOCK_BYTES: u64 = 4096;
+
+/// Unmounted when dropped.
+pub(super) struct LoopDisk {
+    pub(super) path: PathBuf,
+}
+
+fn succeeds(command: &mut Command) -> bool {
+    command.stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok_and(|status| status.success())
+}
+
+impl LoopDisk {
+    /// Mounts ext4, or the file system that `FILE_SYSTEM` names, below `directory`. `None` if that is not possible.
+    pub(super) fn mount(directory: &Path, mebibytes: u64) -> Option<Self> {
+        let (image, path) = (directory.join("image"), directory.join("mount"));
+        fs::create_dir_all(&path).unwrap();
+        File::create(&image).unwrap().set_len(mebibytes << 20).unwrap();
+        let kind = std::env::var("FILE_SYSTEM").unwrap_or_else(|_| "ext4".to_owned());
+        let mut format = Command::new(format!("mkfs.{kind}"));
+        if kind == "ext4" {
+            format.args(["-b", "4096", "-m", "0"]);
+        }
+        let is_mounted = succeeds(format.arg("-q").arg(&image))
+            && succeeds(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(&path));
+        is_mounted.then(|| Self { path })
+    }
+
+    /// Takes every free block, as another program would.
+    pub(super) fn fill(&self) {
+        let file = File::options().create(true).append(true).open(self.path.join("filler"));
+        // XFS creates no file when it is full.
+        let Ok(file) = file else { return };
+        let mut step = 64 << 20;
+        while BLOCK_BYTES <= step {
+            let length = file.metadata().unwrap().len().cast_signed();
+            if fallocate(&file, FallocateFlags::empty(), length, step.cast_signed()).is_err() {
+                step /= 2;
+            }
+        }
+    }
+
+    /// Returns this much of what [`Self::fill`] took.
+    pub(super) fn free(&self, bytes: u64) {
+        if let Ok(file) = File::options().write(true).open(self.path.join("filler")) {
+            file.set_len(file.metadata().unwrap().len().saturating_sub(bytes)).unwrap();
+        }
+    }
+}
+
+impl Drop for LoopDisk {
+    fn drop(&mut self) {
+        succeeds(Command::new("umount").arg("--lazy").arg(&self.path));
+    }
+}
