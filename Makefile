@@ -11,6 +11,8 @@ T ?= wal
 ROUNDS ?= 5
 CUTS ?= 10
 KILLS ?= 1000
+FILLS ?= 200
+FILE_SYSTEM ?= ext4
 MODEL ?= elections
 ADDRESS ?= 127.0.0.1:3000
 DIRECTORY ?= /tmp/detcd-cluster
@@ -49,7 +51,7 @@ KV_BUGS = ReadBeforeReplay ReportBeforeSync RowsBeforeIndex OwnMatchAtAppend Ser
 KV_BUGS_BETWEEN = ReadWithoutQuorum
 KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2 --overrides trouble=50 --history target/sim/mutants/$(2) --only-broken | grep -E '^[0-9]+ passed' || true
 
-.PHONY: build programs run cluster install package install-test deploy-test upgrade-drill alert-test alert-drill check test sim report-check sim-test sim-coverage crash-images mutants model model-larger kills explore fuzz fuzz-coverage corpus conformance same-answers conformance-test clients second-opinion second-opinion-mutants bench bench-smoke start-times fix
+.PHONY: build programs run cluster install package install-test deploy-test upgrade-drill alert-test alert-drill check test sim report-check sim-test sim-coverage crash-images mutants model model-larger kills full-disks explore fuzz fuzz-coverage corpus conformance same-answers conformance-test clients second-opinion second-opinion-mutants bench bench-smoke start-times fix
 
 # GUIDED=1, also for the verbs that build first, makes a detcd that takes less CPU, for two more builds of it (bench/guided.sh; needs llvm-tools).
 build:
@@ -135,6 +137,10 @@ sim-coverage:
 # A loaded member, the real process, killed KILLS times; each life must have everything that was ever acknowledged.
 kills:
 	KILLS=$(KILLS) cargo test -p detcd-server --test process kills_under_load -- --nocapture
+
+# Real members whose loop-mounted disks are filled at FILLS random moments (needs root and mkfs): docs/full-disk.md.
+full-disks:
+	FILLS=$(FILLS) SEED=$(SEED) FILE_SYSTEM=$(FILE_SYSTEM) cargo test -p detcd-server --test process disks::full -- --nocapture
 
 # Images of the disk under the production store and log, CUTS power cuts for each of their calls (Linux only): docs/simulation.md.
 crash-images:
