@@ -25,7 +25,7 @@ const ADVICE: [(&str, &str); 8] = [
     ("refused", "is the member running, and is --endpoints right, with its port?"),
     ("No such file", "is the member running, and is the path of its socket right?"),
     ("lookup", "check the name in --endpoints"),
-    ("NotValidForName", "its certificate is for other names: use one of those in --endpoints"),
+    ("certificate is valid for", "its certificate is for other names: use one of those in --endpoints"),
     ("invalid peer certificate", "give --cacert with the authority that signed the member's certificate"),
     ("alert", "the member wants a certificate that it trusts: give --cert and --key of an authority that it has"),
     ("corrupt message", "this port has no TLS: write http://"),

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use detcd_server::config::tls::KeyFiles;
 use detcd_server::tls::client;
+use detcd_server::tls::error::described;
 use detcd_server::tls::files::Unusable;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
@@ -68,6 +69,6 @@ impl Tls {
         config.alpn_protocols = vec![protocol.into()];
         let name = self.options.server_name.clone().unwrap_or_else(|| endpoint.host().to_owned());
         let name = ServerName::try_from(name).map_err(io::Error::other)?;
-        Ok(Box::new(TlsConnector::from(Arc::new(config)).connect(name, socket).await?))
+        Ok(Box::new(TlsConnector::from(Arc::new(config)).connect(name, socket).await.map_err(described)?))
     }
 }

@@ -1,24 +1,23 @@
-//! The cryptography under TLS: ring's, and the curve P-521, which ring does not have.
+//! The algorithms of TLS: ring's, plus signing keys that etcd uses and ring does not load.
 //!
-//! etcd makes keys on P-521 for `--peer-auto-tls`, so without it no such member could be talked to.
+//! These are P-521, which etcd generates for `--peer-auto-tls`, and RSA keys of unusual sizes or exponents.
 
 use std::fmt;
 use std::sync::Arc;
 
-use p521::ecdsa::signature::hazmat::PrehashVerifier as _;
-use p521::ecdsa::signature::{Signer as _, Verifier as _};
+use p521::ecdsa::signature::Signer as _;
 use p521::ecdsa::{Signature, VerifyingKey};
+use rsa::pkcs1::DecodeRsaPrivateKey as _;
+use rsa::pkcs8::EncodePublicKey as _;
+use rsa::traits::PublicKeyParts as _;
 use rustls::crypto::ring::{cipher_suite, kx_group, sign};
 use rustls::crypto::{CryptoProvider, GetRandomFailed, KeyProvider, SecureRandom, WebPkiSupportedAlgorithms};
-use rustls::pki_types::{
-    AlgorithmIdentifier, InvalidSignature, PrivateKeyDer, SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer,
-    alg_id,
-};
+use rustls::pki_types::{PrivateKeyDer, SubjectPublicKeyInfoDer, alg_id};
 use rustls::sign::{Signer, SigningKey, public_key_to_spki};
 use rustls::{Error, SignatureAlgorithm, SignatureScheme, SupportedCipherSuite, SupportedProtocolVersion, version};
-use sha2::{Digest as _, Sha384};
-use webpki::ring as algorithms;
 
+use super::key_exchange::X25519MlKem768;
+use super::x509::signature::{Algorithm, Hash, RSA_BYTES_MIN, sign_rsa};
 use crate::config::tls::Protocol;
 
 /// Ciphers in the order in which they are wanted: processors have AES built in.
@@ -34,40 +33,19 @@ const CIPHER_SUITES: &[SupportedCipherSuite] = &[
     cipher_suite::TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
 ];
 
-/// How signatures are verified.
-pub(super) static SIGNATURES: WebPkiSupportedAlgorithms = WebPkiSupportedAlgorithms {
-    all: &[
-        algorithms::ECDSA_P256_SHA256,
-        algorithms::ECDSA_P256_SHA384,
-        algorithms::ECDSA_P384_SHA256,
-        algorithms::ECDSA_P384_SHA384,
-        &P521_SHA512,
-        &P521_SHA384,
-        algorithms::ED25519,
-        algorithms::RSA_PKCS1_2048_8192_SHA256,
-        algorithms::RSA_PKCS1_2048_8192_SHA384,
-        algorithms::RSA_PKCS1_2048_8192_SHA512,
-        algorithms::RSA_PSS_2048_8192_SHA256_LEGACY_KEY,
-        algorithms::RSA_PSS_2048_8192_SHA384_LEGACY_KEY,
-        algorithms::RSA_PSS_2048_8192_SHA512_LEGACY_KEY,
-    ],
-    // Before TLS 1.3 a scheme says nothing of the curve: all that go with its hash are tried, the scheme's own first.
-    mapping: &[
-        (SignatureScheme::ECDSA_NISTP256_SHA256, &[algorithms::ECDSA_P256_SHA256, algorithms::ECDSA_P384_SHA256]),
-        (
-            SignatureScheme::ECDSA_NISTP384_SHA384,
-            &[algorithms::ECDSA_P384_SHA384, algorithms::ECDSA_P256_SHA384, &P521_SHA384],
-        ),
-        (SignatureScheme::ECDSA_NISTP521_SHA512, &[&P521_SHA512]),
-        (SignatureScheme::ED25519, &[algorithms::ED25519]),
-        (SignatureScheme::RSA_PSS_SHA256, &[algorithms::RSA_PSS_2048_8192_SHA256_LEGACY_KEY]),
-        (SignatureScheme::RSA_PSS_SHA384, &[algorithms::RSA_PSS_2048_8192_SHA384_LEGACY_KEY]),
-        (SignatureScheme::RSA_PSS_SHA512, &[algorithms::RSA_PSS_2048_8192_SHA512_LEGACY_KEY]),
-        (SignatureScheme::RSA_PKCS1_SHA256, &[algorithms::RSA_PKCS1_2048_8192_SHA256]),
-        (SignatureScheme::RSA_PKCS1_SHA384, &[algorithms::RSA_PKCS1_2048_8192_SHA384]),
-        (SignatureScheme::RSA_PKCS1_SHA512, &[algorithms::RSA_PKCS1_2048_8192_SHA512]),
-    ],
-};
+/// Handshake signature schemes, in order of preference.
+pub(super) const SCHEMES: [(SignatureScheme, Algorithm); 10] = [
+    (SignatureScheme::ECDSA_NISTP256_SHA256, Algorithm::Ecdsa(Hash::Sha256)),
+    (SignatureScheme::ECDSA_NISTP384_SHA384, Algorithm::Ecdsa(Hash::Sha384)),
+    (SignatureScheme::ECDSA_NISTP521_SHA512, Algorithm::Ecdsa(Hash::Sha512)),
+    (SignatureScheme::ED25519, Algorithm::Ed25519),
+    (SignatureScheme::RSA_PSS_SHA256, Algorithm::RsaPss(Hash::Sha256)),
+    (SignatureScheme::RSA_PSS_SHA384, Algorithm::RsaPss(Hash::Sha384)),
+    (SignatureScheme::RSA_PSS_SHA512, Algorithm::RsaPss(Hash::Sha512)),
+    (SignatureScheme::RSA_PKCS1_SHA256, Algorithm::RsaPkcs1(Hash::Sha256)),
+    (SignatureScheme::RSA_PKCS1_SHA384, Algorithm::RsaPkcs1(Hash::Sha384)),
+    (SignatureScheme::RSA_PKCS1_SHA512, Algorithm::RsaPkcs1(Hash::Sha512)),
+];
 
 /// What TLS is made of, as far as it was asked for.
 pub fn provider(protocol: &Protocol) -> Arc<CryptoProvider> {
@@ -77,8 +55,9 @@ pub fn provider(protocol: &Protocol) -> Arc<CryptoProvider> {
     };
     Arc::new(CryptoProvider {
         cipher_suites: CIPHER_SUITES.iter().filter(is_asked).copied().collect(),
-        kx_groups: vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1],
-        signature_verification_algorithms: SIGNATURES,
+        kx_groups: vec![&X25519MlKem768, kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1],
+        // Unused: `Verifier` checks all signatures.
+        signature_verification_algorithms: WebPkiSupportedAlgorithms { all: &[], mapping: &[] },
         secure_random: &System,
         key_provider: &System,
     })
@@ -110,44 +89,7 @@ impl KeyProvider for System {
 
 /// A key that signs.
 pub(super) fn signing_key(key: &PrivateKeyDer<'_>) -> Result<Arc<dyn SigningKey>, Error> {
-    sign::any_supported_type(key).or_else(|error| P521Key::read(key).ok_or(error))
-}
-
-/// ECDSA on P-521 with one of two hashes.
-struct P521 {
-    signature: AlgorithmIdentifier,
-    verifies: fn(&VerifyingKey, &[u8], &Signature) -> bool,
-}
-
-static P521_SHA512: P521 = P521 {
-    signature: alg_id::ECDSA_SHA512,
-    verifies: |key, message, signature| key.verify(message, signature).is_ok(),
-};
-static P521_SHA384: P521 = P521 {
-    signature: alg_id::ECDSA_SHA384,
-    verifies: |key, message, signature| key.verify_prehash(&Sha384::digest(message), signature).is_ok(),
-};
-
-impl fmt::Debug for P521 {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("P521")
-    }
-}
-
-impl SignatureVerificationAlgorithm for P521 {
-    fn verify_signature(&self, public_key: &[u8], message: &[u8], signature: &[u8]) -> Result<(), InvalidSignature> {
-        let key = VerifyingKey::from_sec1_bytes(public_key).map_err(|_| InvalidSignature)?;
-        let signature = Signature::from_der(signature).map_err(|_| InvalidSignature)?;
-        if (self.verifies)(&key, message, &signature) { Ok(()) } else { Err(InvalidSignature) }
-    }
-
-    fn public_key_alg_id(&self) -> AlgorithmIdentifier {
-        alg_id::ECDSA_P521
-    }
-
-    fn signature_alg_id(&self) -> AlgorithmIdentifier {
-        self.signature
-    }
+    sign::any_supported_type(key).or_else(|error| P521Key::read(key).or_else(|| RsaKey::read(key)).ok_or(error))
 }
 
 /// A key on P-521.
@@ -196,5 +138,58 @@ impl Signer for P521Key {
 
     fn scheme(&self) -> SignatureScheme {
         SignatureScheme::ECDSA_NISTP521_SHA512
+    }
+}
+
+/// An RSA key that ring does not load, with the scheme in which it signs.
+#[derive(Clone)]
+struct RsaKey {
+    key: Arc<rsa::PrivateKey>,
+    scheme: (SignatureScheme, Algorithm),
+}
+
+impl RsaKey {
+    fn read(key: &PrivateKeyDer<'_>) -> Option<Arc<dyn SigningKey>> {
+        use rsa::pkcs8::DecodePrivateKey as _;
+        let key = match key {
+            PrivateKeyDer::Pkcs8(der) => rsa::PrivateKey::from_pkcs8_der(der.secret_pkcs8_der()).ok(),
+            PrivateKeyDer::Pkcs1(der) => rsa::PrivateKey::from_pkcs1_der(der.secret_pkcs1_der()).ok(),
+            _ => None,
+        };
+        let key = Arc::new(key.filter(|key| key.size() >= RSA_BYTES_MIN)?);
+        Some(Arc::new(Self { key, scheme: (SignatureScheme::RSA_PSS_SHA256, Algorithm::RsaPss(Hash::Sha256)) }))
+    }
+}
+
+impl fmt::Debug for RsaKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("RsaKey")
+    }
+}
+
+impl SigningKey for RsaKey {
+    fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
+        let scheme = SCHEMES.into_iter().find(|(scheme, algorithm)| {
+            matches!(algorithm, Algorithm::RsaPss(_) | Algorithm::RsaPkcs1(_)) && offered.contains(scheme)
+        })?;
+        Some(Box::new(Self { scheme, ..self.clone() }))
+    }
+
+    fn public_key(&self) -> Option<SubjectPublicKeyInfoDer<'_>> {
+        Some(self.key.as_public_key().to_public_key_der().ok()?.into_vec().into())
+    }
+
+    fn algorithm(&self) -> SignatureAlgorithm {
+        SignatureAlgorithm::RSA
+    }
+}
+
+impl Signer for RsaKey {
+    fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Error> {
+        sign_rsa(&self.key, self.scheme.1, message).ok_or_else(|| Error::General("signing failed".to_owned()))
+    }
+
+    fn scheme(&self) -> SignatureScheme {
+        self.scheme.0
     }
 }

@@ -14,6 +14,7 @@ use rustls::sign::{CertifiedKey, SigningKey};
 use x509_parser::prelude::{ASN1Time, CertificateRevocationList, FromDer as _, X509Certificate};
 
 use super::crypto;
+use super::x509::certificate::Certificate;
 use crate::config::tls::KeyFiles;
 
 /// A file that cannot be used.
@@ -138,7 +139,9 @@ pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
         return Err(missing(path, &text, "certificate"));
     }
     for certificate in &certificates {
-        if let Err(error) = X509Certificate::from_der(certificate) {
+        if let Err(error) = Certificate::parse(certificate)
+            && parsed(certificate).is_none()
+        {
             let hint = "copy the file anew from where it was made";
             return Err(Unusable::new(path, format!("one of its certificates is damaged: {error}"), hint));
         }
@@ -146,7 +149,15 @@ pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
     Ok(certificates)
 }
 
-/// A certificate that was read from a file, or that a handshake has taken.
+/// Parses a certificate of the file at `path` that is trusted or is our own. etcd does not start either if this fails.
+pub(super) fn parse(path: &Path, certificate: &CertificateDer<'_>) -> Result<Certificate, Unusable> {
+    Certificate::parse(certificate).map_err(|error| {
+        let subject = parsed(certificate).map(|parsed| parsed.subject().to_string()).unwrap_or_default();
+        Unusable::new(path, format!("cannot parse the certificate {subject:?}: {error}"), "reissue or remove it")
+    })
+}
+
+/// A lenient parse for display and for ordering our own chain. No verdict depends on it.
 pub fn parsed<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
     X509Certificate::from_der(certificate).ok().map(|(_, parsed)| parsed)
 }
@@ -177,7 +188,7 @@ fn key(path: &Path) -> Result<Arc<dyn SigningKey>, Unusable> {
     let (kind, der) = blocks.into_iter().next().ok_or_else(|| missing(path, &text, "private key"))?;
     let key = PrivateKeyDer::from_pem(kind, der).expect("only keys were kept");
     crypto::signing_key(&key).map_err(|error| {
-        let hint = "keys are RSA of 2048 to 4096 bits, ECDSA on P-256, P-384 or P-521, or Ed25519";
+        let hint = "keys are RSA of 2048 to 8192 bits, ECDSA on P-256, P-384 or P-521, or Ed25519";
         Unusable::new(path, format!("its key cannot be used: {error}"), hint)
     })
 }
@@ -188,14 +199,16 @@ pub fn identity(files: &KeyFiles) -> Result<Identity, Unusable> {
     let key = key(&files.key)?;
     let public = key.public_key();
     let is_own = |certificate: &CertificateDer<'_>| {
-        let parsed = parsed(certificate);
-        parsed.is_some_and(|parsed| public.as_ref().is_some_and(|public| parsed.public_key().raw == public.as_ref()))
+        let lenient = || parsed(certificate).map(|parsed| parsed.public_key().raw.to_vec());
+        let key_info = Certificate::parse(certificate).map(|parsed| parsed.key_info).ok().or_else(lenient);
+        key_info.is_some_and(|key_info| public.as_deref() == Some(&key_info))
     };
     let Some(own) = chain.iter().position(is_own) else {
         let cause = format!("this key belongs to another certificate than what is in {}", files.certificate.display());
         return Err(Unusable::new(&files.key, cause, "give the key with which the certificate was requested"));
     };
     let chain = in_order(chain, own);
+    parse(&files.certificate, &chain[0])?;
     let validity = parsed(&chain[0]).map(|own| own.validity().not_after);
     if let Some(end) = validity.filter(|end| *end < now()) {
         let cause = format!("the certificate ended on {end}");
@@ -226,7 +239,7 @@ fn in_order(mut rest: Vec<CertificateDer<'static>>, own: usize) -> Vec<Certifica
 }
 
 /// A serial number without the zeros in front, which stand for its sign.
-pub(super) fn serial(bytes: &[u8]) -> Vec<u8> {
+fn serial(bytes: &[u8]) -> Vec<u8> {
     bytes.iter().copied().skip_while(|byte| *byte == 0).collect()
 }
 

@@ -1,205 +1,169 @@
-//! Whose certificates are taken: those that a trusted authority has signed, that are not revoked, and that carry an allowed name.
+//! Decides whether a certificate is accepted: it chains to a trusted one, is not revoked, and has an allowed name.
 //!
-//! As in Go's library, a certificate that is itself among the trusted ones needs no other signature. People make those with one command, marked as authorities, which webpki alone would refuse.
+//! This connects [`x509`](super::x509) to rustls. rustls never parses a certificate itself, because its parser refuses
+//! some that etcd accepts, such as those of version 1.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::{CertificateDer, ServerName, TrustAnchor, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, SignatureScheme};
-use webpki::{EndEntityCert, KeyUsage, VerifiedPath, anchor_from_trusted_cert};
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, PeerMisbehaved, ProtocolVersion,
+    SignatureScheme,
+};
 
-use super::crypto::SIGNATURES;
-use super::files::{CertificateEnd, Unusable, certificates, ends, parsed, revoked, serial};
+use super::crypto::SCHEMES;
+use super::files::{CertificateEnd, Unusable, certificates, ends, parse, revoked};
+use super::x509::certificate::Certificate;
+use super::x509::chain::{self, ChainError, SignatureError, Usage};
+use super::x509::signature::{Algorithm, Curve, Hash, PublicKey};
 use crate::config::tls::{Allowed, PortTls};
 
-/// Verifies certificates of those who connect, and of those to whom this member connects.
+/// Verifies the certificates of clients and of servers.
 #[derive(Debug)]
 pub struct Verifier {
-    /// Nobody's certificate can be verified, since members make their own.
+    /// Skips verification, as generated certificates require.
     takes_any: bool,
-    authorities: Vec<Authority>,
-    /// Their names, by which clients choose a certificate.
+    roots: Vec<Certificate>,
+    /// The subjects of `roots`, by which clients choose a certificate.
     names: Vec<DistinguishedName>,
     allowed: Allowed,
     revoked: BTreeSet<Vec<u8>>,
 }
 
-#[derive(Debug)]
-struct Authority {
-    certificate: CertificateDer<'static>,
-    anchor: TrustAnchor<'static>,
-    /// Seconds since 1970.
-    end: u64,
-}
-
-/// A certificate without an allowed name.
+/// A valid certificate without an allowed name.
 #[derive(Debug, thiserror::Error)]
-#[error("it has none of the names that are allowed")]
-pub struct NotAllowed;
-
-/// What a certificate is shown for.
-#[derive(Clone, Copy)]
-enum Usage {
-    Client,
-    Server,
+pub enum NotAllowed {
+    #[error("the common name {0:?} is not allowed")]
+    CommonName(String),
+    #[error("none of the certificate's hosts [{0}] is allowed")]
+    Hosts(String),
 }
+
+/// A valid server certificate for other hosts.
+#[derive(Debug, thiserror::Error)]
+struct WrongHost {
+    wanted: String,
+    hosts: String,
+}
+
+impl fmt::Display for WrongHost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let hosts = if self.hosts.is_empty() { "no host (it has no subject alternative names)" } else { &self.hosts };
+        write!(f, "certificate is valid for {hosts}, not {}", self.wanted)
+    }
+}
+
+/// The other side did not prove that it holds the key of its certificate.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot verify the handshake signature: {0}")]
+struct HandshakeSignature(SignatureError);
 
 impl Verifier {
-    /// Takes any certificate.
+    /// Accepts any well-formed certificate.
     pub fn of_anybody() -> Self {
         Self {
             takes_any: true,
-            authorities: Vec::new(),
+            roots: Vec::new(),
             names: Vec::new(),
             allowed: Allowed::Everybody,
             revoked: BTreeSet::new(),
         }
     }
 
-    /// Takes what the port's flags say, and tells when the authorities' certificates end.
+    /// Builds the verifier for a port's flags. Also returns when the trusted certificates expire.
     pub fn new(asked: &PortTls) -> Result<(Self, Vec<CertificateEnd>), Unusable> {
-        let (trusted, ends) = match &asked.trusted {
+        let (roots, ends): (Vec<_>, _) = match &asked.trusted {
             Some(path) => {
                 let trusted = certificates(path)?;
-                let ends = ends(path, &trusted);
-                (trusted, ends)
+                (trusted.iter().map(|der| parse(path, der)).collect::<Result<_, _>>()?, ends(path, &trusted))
             }
-            None => (rustls_native_certs::load_native_certs().certs, Vec::new()),
+            None => {
+                let system = rustls_native_certs::load_native_certs().certs;
+                (system.iter().filter_map(|der| Certificate::parse(der).ok()).collect(), Vec::new())
+            }
         };
-        let authorities: Vec<Authority> = trusted.into_iter().filter_map(Authority::new).collect();
-        // A system without authorities is no mistake of this file's: nobody can be verified, which shows in the handshake.
-        if authorities.is_empty()
-            && let Some(path) = &asked.trusted
-        {
-            let hint = "name a file with the certificates of authorities (--trusted-ca-file, --peer-trusted-ca-file)";
-            return Err(Unusable::new(path, "there is no authority in it that can be trusted", hint));
-        }
-        let names = authorities.iter().map(|authority| DistinguishedName::in_sequence(&authority.anchor.subject));
         let verifier = Self {
             takes_any: false,
-            names: names.collect(),
-            authorities,
+            names: roots.iter().map(|root| root.subject.der.clone().into()).collect(),
+            roots,
             allowed: asked.allowed.clone(),
             revoked: asked.revoked.as_deref().map(revoked).transpose()?.unwrap_or_default(),
         };
         Ok((verifier, ends))
     }
 
+    /// Returns the parsed leaf.
     fn verify(
         &self,
-        shown: &CertificateDer<'_>,
+        leaf: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
         now: UnixTime,
         usage: Usage,
-    ) -> Result<(), Error> {
+    ) -> Result<Certificate, Error> {
+        let parse = |der: &CertificateDer<'_>| chain::parse_presented(der).map_err(other);
+        let (leaf, others) = (parse(leaf)?, others.iter().map(parse).collect::<Result<Vec<_>, _>>()?);
         if self.takes_any {
-            return Ok(());
+            return Ok(leaf);
         }
-        match self.authorities.iter().find(|authority| authority.certificate == *shown) {
-            Some(itself) => itself.vouches_for_itself(now, usage)?,
-            None => self.verify_chain(shown, others, now, usage)?,
-        }
-        let is_revoked =
-            |certificate| parsed(certificate).is_none_or(|parsed| self.revoked.contains(&serial(parsed.raw_serial())));
-        if std::iter::once(shown).chain(others).any(is_revoked) {
+        let seconds = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
+        chain::verify(&leaf, &others, &self.roots, usage, seconds).map_err(|error| refusal(error, now))?;
+        if std::iter::once(&leaf).chain(&others).any(|certificate| self.revoked.contains(&certificate.serial)) {
             return Err(CertificateError::Revoked.into());
         }
-        if self.allows(shown) { Ok(()) } else { Err(CertificateError::Other(OtherError(Arc::new(NotAllowed))).into()) }
-    }
-
-    fn verify_chain(
-        &self,
-        shown: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
-        now: UnixTime,
-        usage: Usage,
-    ) -> Result<(), Error> {
-        let anchors: Vec<TrustAnchor<'_>> = self.authorities.iter().map(|authority| authority.anchor.clone()).collect();
-        // webpki does not ask whether an authority's own certificate has ended.
-        let is_alive = |path: &VerifiedPath<'_>| {
-            let (time, anchor) = (now, path.anchor());
-            let of_anchor = self.authorities.iter().filter(|authority| authority.anchor == *anchor);
-            match of_anchor.map(|authority| authority.end).max() {
-                Some(end) if end < now.as_secs() => {
-                    let not_after = UnixTime::since_unix_epoch(std::time::Duration::from_secs(end));
-                    Err(webpki::Error::CertExpired { time, not_after })
-                }
-                _ => Ok(()),
-            }
-        };
-        let wanted = match usage {
-            Usage::Client => KeyUsage::client_auth(),
-            Usage::Server => KeyUsage::server_auth(),
-        };
-        let certificate = EndEntityCert::try_from(shown).map_err(refusal)?;
-        let path = certificate.verify_for_usage(SIGNATURES.all, &anchors, others, now, wanted, None, Some(&is_alive));
-        path.map(drop).map_err(refusal)
-    }
-
-    fn allows(&self, shown: &CertificateDer<'_>) -> bool {
         match &self.allowed {
-            Allowed::Everybody => true,
-            Allowed::Names(names) => common_name(shown).is_some_and(|name| names.contains(&name)),
-            Allowed::Hosts(hosts) => hosts.iter().any(|host| is_for(shown, host)),
+            Allowed::Names(names) if !names.contains(&leaf.subject.common_name) => {
+                Err(other(NotAllowed::CommonName(leaf.subject.common_name)))
+            }
+            Allowed::Hosts(hosts) if !hosts.iter().any(|host| leaf.is_valid_for(host)) => {
+                Err(other(NotAllowed::Hosts(leaf.hosts())))
+            }
+            Allowed::Everybody | Allowed::Names(_) | Allowed::Hosts(_) => Ok(leaf),
         }
     }
 }
 
-impl Authority {
-    fn new(certificate: CertificateDer<'static>) -> Option<Self> {
-        let anchor = anchor_from_trusted_cert(&certificate).ok()?.to_owned();
-        let end = parsed(&certificate)?.validity().not_after.timestamp();
-        Some(Self { anchor, end: u64::try_from(end).unwrap_or(0), certificate })
-    }
-
-    /// Whether the certificate, being trusted as it is, may be used for this now.
-    fn vouches_for_itself(&self, now: UnixTime, usage: Usage) -> Result<(), Error> {
-        if self.end < now.as_secs() {
-            return Err(CertificateError::Expired.into());
-        }
-        let usages = parsed(&self.certificate).and_then(|parsed| {
-            let usages = parsed.extended_key_usage().ok()??.value;
-            Some((usages.any, usages.client_auth, usages.server_auth))
-        });
-        match (usages, usage) {
-            (None | Some((true, _, _)), _)
-            | (Some((_, true, _)), Usage::Client)
-            | (Some((_, _, true)), Usage::Server) => Ok(()),
-            _ => Err(CertificateError::InvalidPurpose.into()),
-        }
+/// Uses rustls's own variant where that selects a more specific alert for the other side.
+fn refusal(error: ChainError, time: UnixTime) -> Error {
+    let unix = |seconds| UnixTime::since_unix_epoch(Duration::from_secs(u64::try_from(seconds).unwrap_or(0)));
+    match error {
+        ChainError::UnknownAuthority => CertificateError::UnknownIssuer.into(),
+        ChainError::Expired(end) => CertificateError::ExpiredContext { time, not_after: unix(end) }.into(),
+        ChainError::NotYetValid(start) => CertificateError::NotValidYetContext { time, not_before: unix(start) }.into(),
+        error => other(error),
     }
 }
 
-/// The common name of a certificate's subject: the last, as in Go, if there are several.
-pub fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
-    let parsed = parsed(certificate)?;
-    parsed.subject().iter_common_name().last()?.as_str().ok().map(str::to_owned)
+fn other(error: impl std::error::Error + Send + Sync + 'static) -> Error {
+    CertificateError::Other(OtherError(Arc::new(error))).into()
 }
 
-/// Whether a certificate is one for this host: a name or an address.
-pub fn is_for(certificate: &CertificateDer<'_>, host: &str) -> bool {
-    let (Ok(certificate), Ok(name)) = (EndEntityCert::try_from(certificate), ServerName::try_from(host)) else {
-        return false;
+/// Verifies the other side's signature over the handshake.
+fn verify_handshake(
+    message: &[u8],
+    certificate: &CertificateDer<'_>,
+    signed: &DigitallySignedStruct,
+    version: ProtocolVersion,
+) -> Result<HandshakeSignatureValid, Error> {
+    let key = chain::parse_presented(certificate).map_err(other)?.key;
+    // TLS 1.3 forbids PKCS #1 v1.5, and ties each ECDSA hash to one curve.
+    let fits_tls13 = |algorithm: Algorithm| match (algorithm, &key) {
+        (Algorithm::RsaPkcs1(_), _) => false,
+        (Algorithm::Ecdsa(hash), PublicKey::Ecdsa(curve, _)) => matches!(
+            (hash, curve),
+            (Hash::Sha256, Curve::P256) | (Hash::Sha384, Curve::P384) | (Hash::Sha512, Curve::P521)
+        ),
+        _ => true,
     };
-    certificate.verify_is_valid_for_subject_name(&name).is_ok()
-}
-
-/// The refusal in the words of TLS, from which the other side learns the cause.
-fn refusal(error: webpki::Error) -> Error {
-    let certificate = match error {
-        webpki::Error::CertExpired { time, not_after } => CertificateError::ExpiredContext { time, not_after },
-        webpki::Error::CertNotValidYet { time, not_before } => {
-            CertificateError::NotValidYetContext { time, not_before }
-        }
-        webpki::Error::UnknownIssuer => CertificateError::UnknownIssuer,
-        webpki::Error::InvalidSignatureForPublicKey => CertificateError::BadSignature,
-        other => CertificateError::Other(OtherError(Arc::new(other))),
-    };
-    certificate.into()
+    let algorithm = SCHEMES.iter().find(|(scheme, _)| *scheme == signed.scheme).map(|(_, algorithm)| *algorithm);
+    let algorithm = algorithm.filter(|algorithm| version == ProtocolVersion::TLSv1_2 || fits_tls13(*algorithm));
+    let algorithm = algorithm.ok_or(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme)?;
+    key.verify(algorithm, message, signed.signature()).map_err(|error| other(HandshakeSignature(error)))?;
+    Ok(HandshakeSignatureValid::assertion())
 }
 
 impl ClientCertVerifier for Verifier {
@@ -213,7 +177,7 @@ impl ClientCertVerifier for Verifier {
         others: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.verify(shown, others, now, Usage::Client).map(|()| ClientCertVerified::assertion())
+        self.verify(shown, others, now, Usage::Client).map(|_| ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -222,7 +186,7 @@ impl ClientCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, certificate, signed, &SIGNATURES)
+        verify_handshake(message, certificate, signed, ProtocolVersion::TLSv1_2)
     }
 
     fn verify_tls13_signature(
@@ -231,11 +195,11 @@ impl ClientCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signed, &SIGNATURES)
+        verify_handshake(message, certificate, signed, ProtocolVersion::TLSv1_3)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        SIGNATURES.supported_schemes()
+        SCHEMES.iter().map(|(scheme, _)| *scheme).collect()
     }
 }
 
@@ -248,9 +212,9 @@ impl ServerCertVerifier for Verifier {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.verify(shown, others, now, Usage::Server)?;
-        if !self.takes_any && !is_for(shown, &name.to_str()) {
-            return Err(CertificateError::NotValidForName.into());
+        let leaf = self.verify(shown, others, now, Usage::Server)?;
+        if !self.takes_any && !leaf.is_valid_for(&name.to_str()) {
+            return Err(other(WrongHost { wanted: name.to_str().into_owned(), hosts: leaf.hosts() }));
         }
         Ok(ServerCertVerified::assertion())
     }
@@ -261,7 +225,7 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, certificate, signed, &SIGNATURES)
+        verify_handshake(message, certificate, signed, ProtocolVersion::TLSv1_2)
     }
 
     fn verify_tls13_signature(
@@ -270,10 +234,10 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signed, &SIGNATURES)
+        verify_handshake(message, certificate, signed, ProtocolVersion::TLSv1_3)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        SIGNATURES.supported_schemes()
+        SCHEMES.iter().map(|(scheme, _)| *scheme).collect()
     }
 }

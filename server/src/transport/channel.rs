@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use detcd_io::boot::url::Url;
 use detcd_server::config::discovery::Timeouts;
+use detcd_server::tls::error::described;
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
@@ -56,7 +57,7 @@ async fn open(
     let plain = connect(&names, &url, None, patience).await?;
     let Some(tls) = tls else { return Ok(TokioIo::new(plain)) };
     let name = ServerName::try_from(host(&url).to_owned()).map_err(io::Error::other)?;
-    Ok(TokioIo::new(Connection::Tls(Box::new(tls.connect(name, plain).await?.into()))))
+    Ok(TokioIo::new(Connection::Tls(Box::new(tls.connect(name, plain).await.map_err(described)?.into()))))
 }
 
 /// Why a call failed. Of a failure on the way, the status itself only says that it is one.

@@ -6,11 +6,9 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use detcd_server::tls::files::parsed;
-use detcd_server::tls::verify::is_for;
+use detcd_server::tls::x509::certificate::Certificate;
 use rustls::pki_types::CertificateDer;
 use tokio::time::Instant;
-use x509_parser::extensions::GeneralName;
 
 use crate::transport::resolver::Names;
 
@@ -29,8 +27,9 @@ pub(super) struct Elsewhere {
 pub(super) async fn check(shown: &CertificateDer<'_>, from: IpAddr, names: &Names) -> io::Result<()> {
     // One that came over a socket for both families is still IPv4's.
     let from = from.to_canonical();
-    let (hosts, has_addresses) = hosts(shown);
-    if hosts.is_empty() && !has_addresses || has_addresses && is_for(shown, &from.to_string()) {
+    let certificate = Certificate::parse(shown).map_err(io::Error::other)?;
+    let hosts = certificate.dns_names();
+    if hosts.is_empty() && certificate.ip_addresses().is_empty() || certificate.is_valid_for(&from.to_string()) {
         return Ok(());
     }
     let end = Instant::now() + PATIENCE;
@@ -51,37 +50,5 @@ pub(super) async fn check(shown: &CertificateDer<'_>, from: IpAddr, names: &Name
     {
         return Ok(());
     }
-    Err(io::Error::other(Elsewhere { names: told(shown), from }))
-}
-
-/// The host names of a certificate, and whether it has addresses, too.
-fn hosts(certificate: &CertificateDer<'_>) -> (Vec<String>, bool) {
-    let (mut hosts, mut has_addresses) = (Vec::new(), false);
-    let parsed = parsed(certificate);
-    let names = parsed.as_ref().and_then(|parsed| parsed.subject_alternative_name().ok()?);
-    for name in names.iter().flat_map(|names| &names.value.general_names) {
-        match name {
-            GeneralName::DNSName(host) => hosts.push((*host).to_owned()),
-            GeneralName::IPAddress(_) => has_addresses = true,
-            _ => {}
-        }
-    }
-    (hosts, has_addresses)
-}
-
-/// The hosts and addresses of a certificate as text.
-fn told(certificate: &CertificateDer<'_>) -> String {
-    let parsed = parsed(certificate);
-    let names = parsed.as_ref().and_then(|parsed| parsed.subject_alternative_name().ok()?);
-    let names = names.iter().flat_map(|names| &names.value.general_names).filter_map(|name| match name {
-        GeneralName::DNSName(host) => Some((*host).to_owned()),
-        GeneralName::IPAddress(bytes) => {
-            let address = <[u8; 4]>::try_from(*bytes)
-                .map(IpAddr::from)
-                .or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from));
-            address.ok().map(|address| address.to_string())
-        }
-        _ => None,
-    });
-    names.collect::<Vec<_>>().join(", ")
+    Err(io::Error::other(Elsewhere { names: certificate.hosts(), from }))
 }

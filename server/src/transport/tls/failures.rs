@@ -7,6 +7,7 @@ use std::sync::{Mutex, PoisonError};
 
 use detcd_io::stats::add;
 use detcd_server::log::repeats::Repeats;
+use detcd_server::tls::error::describe;
 use detcd_server::tls::verify::NotAllowed;
 use rustls::{CertificateError, Error};
 
@@ -60,7 +61,7 @@ impl Failures {
         if cause == "disconnected" {
             tracing::debug!(port = self.port, %from, %error, "rejected connection");
         } else if self.may_tell(from.ip(), cause) {
-            tracing::warn!(port = self.port, %from, cause, %error, "rejected connection");
+            tracing::warn!(port = self.port, %from, cause, error = describe(error), "rejected connection");
         }
     }
 
@@ -81,7 +82,7 @@ fn cause(error: &io::Error) -> &'static str {
     match inner.downcast_ref::<Error>() {
         Some(Error::NoCertificatesPresented) => "no certificate",
         Some(Error::InvalidCertificate(error)) => match error {
-            CertificateError::UnknownIssuer | CertificateError::BadSignature => "unknown authority",
+            CertificateError::UnknownIssuer => "unknown authority",
             CertificateError::Expired | CertificateError::ExpiredContext { .. } => "expired",
             CertificateError::Revoked => "revoked",
             CertificateError::Other(other) if other.0.is::<NotAllowed>() => "not allowed",

@@ -20,16 +20,20 @@ use std::time::Duration;
 
 use detcd_server::config::tls::{self as asked, Certificate, KeyFiles, Protocol};
 use detcd_server::tls::crypto;
+use detcd_server::tls::error::describe;
 use detcd_server::tls::files;
 pub(crate) use detcd_server::tls::files::{CertificateEnd, Unusable};
-use detcd_server::tls::verify::{self, Verifier};
+use detcd_server::tls::verify::Verifier;
+use detcd_server::tls::x509;
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::ServerName;
-use rustls::server::NoServerSessionStorage;
+use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{Acceptor, ClientHello, NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::SingleCertAndKey;
-use rustls::{ClientConfig, ServerConfig, client, server};
+use rustls::{ClientConfig, NamedGroup, ServerConfig, client, server};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
-use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
+use tokio_rustls::{LazyConfigAcceptor, TlsConnector, TlsStream};
 
 pub(crate) use self::failures::Failures;
 use self::reload::FromFiles;
@@ -43,7 +47,7 @@ pub(crate) struct PortTls {
     asked: asked::PortTls,
     protocol: Protocol,
     /// What those who connect get; `None` where there is no certificate.
-    accepting: Option<FromFiles<Side<ServerConfig>>>,
+    accepting: Option<FromFiles<Side<ServerConfigs>>>,
     /// What this member uses where it connects; made when it is needed.
     calling: OnceLock<FromFiles<Side<ClientConfig>>>,
     /// Handshakes that came to nothing.
@@ -51,10 +55,30 @@ pub(crate) struct PortTls {
     names: Names,
 }
 
+/// An outgoing handshake that one of the two sides aborted.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct HandshakeFailed(String);
+
 /// One side of handshakes, and when its certificates end.
 struct Side<T> {
     config: Arc<T>,
     ends: Vec<CertificateEnd>,
+}
+
+/// rustls ranks P-384 above X25519 and P-256 even if the client has sent no key share for it, which costs a
+/// HelloRetryRequest and a slow key exchange. So P-384 is enabled only for clients that prefer it.
+struct ServerConfigs {
+    without_p384: Arc<ServerConfig>,
+    with_p384: Arc<ServerConfig>,
+}
+
+impl ServerConfigs {
+    fn select(&self, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
+        let classical = [NamedGroup::X25519, NamedGroup::secp256r1, NamedGroup::secp384r1];
+        let preferred = hello.named_groups().unwrap_or_default().iter().find(|group| classical.contains(group));
+        Arc::clone(if preferred == Some(&NamedGroup::secp384r1) { &self.with_p384 } else { &self.without_p384 })
+    }
 }
 
 impl fmt::Debug for PortTls {
@@ -123,9 +147,11 @@ impl PortTls {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let config = Arc::clone(&self.accepting.as_ref()?.current().await.0.config);
+        let configs = Arc::clone(&self.accepting.as_ref()?.current().await.0.config);
         let shaking = async {
-            let stream = TlsAcceptor::from(config).accept(socket).await?;
+            let start = LazyConfigAcceptor::new(Acceptor::default(), socket).await?;
+            let config = configs.select(&start.client_hello());
+            let stream = start.into_stream(config).await?;
             if self.asked.compares_address
                 && let Some([shown, ..]) = stream.get_ref().1.peer_certificates()
             {
@@ -151,7 +177,8 @@ impl PortTls {
         let config = Arc::clone(&self.calling().map_err(io::Error::other)?.current().await.0.config);
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
         let shaken = timeout(HANDSHAKE_PATIENCE, TlsConnector::from(config).connect(name, socket)).await;
-        shaken.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map(TlsStream::from)
+        let shaken = shaken.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
+        shaken.map(TlsStream::from).map_err(|error| io::Error::new(error.kind(), HandshakeFailed(describe(&error))))
     }
 
     /// When the certificates in use end, and whether files are there that cannot be used.
@@ -176,7 +203,7 @@ impl PortTls {
 /// The common name in the certificate of who is at the other end, if one was verified.
 pub(crate) fn common_name<S>(stream: &TlsStream<S>) -> Option<String> {
     let [shown, ..] = stream.get_ref().1.peer_certificates()? else { return None };
-    Some(verify::common_name(shown).unwrap_or_default())
+    Some(x509::certificate::Certificate::parse(shown).ok()?.subject.common_name)
 }
 
 /// The files of a port's own certificate.
@@ -199,24 +226,32 @@ fn accepting(
     own: &KeyFiles,
     protocol: &Protocol,
     alpn: &[&[u8]],
-) -> Result<Side<ServerConfig>, Unusable> {
+) -> Result<Side<ServerConfigs>, Unusable> {
     let identity = files::identity(own)?;
     let mut ends = identity.ends;
-    let builder = ServerConfig::builder_with_provider(crypto::provider(protocol));
-    let builder = builder.with_protocol_versions(&crypto::versions(protocol)).expect("each version has ciphers");
-    let builder = if asked.asks_for_certificate {
+    let verifier: Arc<dyn ClientCertVerifier> = if asked.asks_for_certificate {
         let (verifier, others) = Verifier::new(asked)?;
         ends.extend(others);
-        builder.with_client_cert_verifier(Arc::new(verifier))
+        Arc::new(verifier)
     } else {
-        builder.with_no_client_auth()
+        WebPkiClientVerifier::no_client_auth()
     };
     let shown: Arc<dyn server::ResolvesServerCert> = Arc::new(SingleCertAndKey::from(identity.certified));
-    let mut config = builder.with_cert_resolver(shown);
-    config.alpn_protocols = alpn.iter().map(|name| name.to_vec()).collect();
-    config.session_storage = Arc::new(NoServerSessionStorage {});
-    config.send_tls13_tickets = 0;
-    Ok(Side { config: Arc::new(config), ends })
+    let build = |provider: Arc<CryptoProvider>| {
+        let builder = ServerConfig::builder_with_provider(provider);
+        let builder = builder.with_protocol_versions(&crypto::versions(protocol)).expect("each version has ciphers");
+        let mut config =
+            builder.with_client_cert_verifier(Arc::clone(&verifier)).with_cert_resolver(Arc::clone(&shown));
+        config.alpn_protocols = alpn.iter().map(|name| name.to_vec()).collect();
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+        Arc::new(config)
+    };
+    let provider = crypto::provider(protocol);
+    let mut reduced = CryptoProvider::clone(&provider);
+    reduced.kx_groups.retain(|group| group.name() != NamedGroup::secp384r1);
+    let configs = ServerConfigs { without_p384: build(Arc::new(reduced)), with_p384: build(provider) };
+    Ok(Side { config: Arc::new(configs), ends })
 }
 
 fn calling(

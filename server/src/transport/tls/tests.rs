@@ -205,7 +205,12 @@ async fn only_those_come_in_whom_the_files_allow() {
     assert_eq!(shake(&server, &stranger).await, Err("unknown authority".to_owned()));
     let deceived = files.port("bert", &others);
     let refused = shake(&server, &deceived).await.unwrap_err();
-    assert!(refused.starts_with("refused by the client; client: invalid peer certificate: UnknownIssuer"), "{refused}");
+    assert!(
+        refused.starts_with(
+            "refused by the client; client: invalid peer certificate: certificate signed by unknown authority"
+        ),
+        "{refused}"
+    );
 
     let allowed = |allowed| asked::PortTls { allowed, ..server.clone() };
     let names = |name: &str| Allowed::Names(vec!["bert".to_owned(), name.to_owned()]);

@@ -1,0 +1,54 @@
+//! Handshake errors in plain words. rustls prints most of its errors as Rust values.
+
+use std::io;
+
+use rustls::pki_types::UnixTime;
+use rustls::{AlertDescription, CertificateError, Error};
+use x509_parser::time::ASN1Time;
+
+/// The text of an error, which may come from a TLS stream.
+pub fn describe(error: &io::Error) -> String {
+    match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
+        Some(Error::InvalidCertificate(error)) => format!("invalid peer certificate: {}", certificate(error)),
+        Some(Error::AlertReceived(description)) => format!("received fatal alert: {}", alert(*description)),
+        _ => error.to_string(),
+    }
+}
+
+/// Replaces an error with its description.
+pub fn described(error: io::Error) -> io::Error {
+    io::Error::new(error.kind(), describe(&error))
+}
+
+fn certificate(error: &CertificateError) -> String {
+    let date = |time: &UnixTime| {
+        let date = i64::try_from(time.as_secs()).ok().and_then(|seconds| ASN1Time::from_timestamp(seconds).ok());
+        date.map(|date| date.to_string()).unwrap_or_default()
+    };
+    match error {
+        CertificateError::Other(other) => other.0.to_string(),
+        CertificateError::UnknownIssuer => "certificate signed by unknown authority".to_owned(),
+        CertificateError::Revoked => "a certificate of the chain is revoked".to_owned(),
+        CertificateError::ExpiredContext { not_after, .. } => {
+            format!("a certificate of the chain expired on {}", date(not_after))
+        }
+        CertificateError::NotValidYetContext { not_before, .. } => {
+            format!("a certificate of the chain is not valid before {}", date(not_before))
+        }
+        other => other.to_string(),
+    }
+}
+
+fn alert(description: AlertDescription) -> String {
+    let text = match description {
+        AlertDescription::UnknownCA => "the other side does not trust the CA of our certificate",
+        AlertDescription::CertificateExpired => "the other side finds our certificate expired or not yet valid",
+        AlertDescription::CertificateRevoked => "the other side finds our certificate revoked",
+        AlertDescription::CertificateRequired => "the other side requires a client certificate",
+        AlertDescription::BadCertificate
+        | AlertDescription::CertificateUnknown
+        | AlertDescription::UnsupportedCertificate => "the other side rejected our certificate; its log says why",
+        other => return format!("{other:?}"),
+    };
+    text.to_owned()
+}
