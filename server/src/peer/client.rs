@@ -2,6 +2,7 @@
 //!
 //! Whatever is not answered in time is an error; a reply is read up to a bound. Dropped, the connection is gone.
 
+use std::error::Error;
 use std::io;
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use axum::http::header::{HOST, HeaderValue};
 use axum::http::{Request, Response, StatusCode};
 use bytes::Bytes;
 use detcd_io::boot::url::Url;
+use detcd_server::tls::error::describe;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
@@ -20,6 +22,7 @@ use tokio::time::timeout;
 use super::times;
 use super::write_timeout::WriteTimeout;
 use crate::transport::dialer::Dialer;
+use crate::transport::tls::HandshakeFailed;
 
 /// Bytes of a reply that is read whole.
 pub(super) const REPLY_BYTES_MAX: usize = 1 << 20;
@@ -34,6 +37,35 @@ pub(super) struct Connection {
     sender: SendRequest<Says>,
     host: HeaderValue,
     task: Option<JoinHandle<()>>,
+    /// It uses TLS and has had no response yet. In TLS 1.3 a client learns only then that its certificate was refused.
+    is_unconfirmed: bool,
+}
+
+/// The peer is up and refuses this member.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Rejected(String);
+
+/// Whether a retry is likely to fail until certificates or configuration change.
+pub(super) fn is_rejection(error: &io::Error) -> bool {
+    error.get_ref().is_some_and(|inner| inner.is::<Rejected>() || inner.is::<HandshakeFailed>())
+}
+
+/// The error for an unexpected response. Status 412 means a wrong cluster ID, member ID or version.
+pub(super) fn refusal(status: StatusCode, text: &str) -> io::Error {
+    let message = format!("it answered {status}: {text}");
+    if status == StatusCode::PRECONDITION_FAILED {
+        io::Error::other(Rejected(message))
+    } else {
+        io::Error::other(message)
+    }
+}
+
+/// The error for a TLS connection that ends before its first response.
+fn closed_after_handshake(error: &hyper::Error) -> io::Error {
+    let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
+    let cause = causes.find_map(|cause| cause.downcast_ref::<io::Error>()).map_or_else(|| error.to_string(), describe);
+    io::Error::other(Rejected(format!("connection closed after the TLS handshake: {cause}")))
 }
 
 impl Drop for Connection {
@@ -68,7 +100,9 @@ impl Connection {
         let host = url.host_port().map_or("localhost", |_| url.authority());
         let host = HeaderValue::from_str(host).map_err(io::Error::other)?;
         // What ends it shows in the request under way.
-        Ok((Self { sender, host, task: None }, async move { drop(connection.await) }))
+        Ok((Self { sender, host, task: None, is_unconfirmed: url.scheme().is_secure() }, async move {
+            drop(connection.await)
+        }))
     }
 
     /// Whether another request can be made.
@@ -84,8 +118,10 @@ impl Connection {
     ) -> io::Result<Response<Incoming>> {
         request.headers_mut().insert(HOST, self.host.clone());
         let asking = async {
-            self.sender.ready().await.map_err(io::Error::other)?;
-            self.sender.send_request(request).await.map_err(io::Error::other)
+            let is_unconfirmed = std::mem::take(&mut self.is_unconfirmed);
+            let failure = |error| if is_unconfirmed { closed_after_handshake(&error) } else { io::Error::other(error) };
+            self.sender.ready().await.map_err(failure)?;
+            self.sender.send_request(request).await.map_err(failure)
         };
         timed("answer", patience, asking).await
     }

@@ -19,7 +19,7 @@ use prost::Message as _;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-use super::client::{Connection, rest, says};
+use super::client::{Connection, refusal, rest, says};
 use super::remote::Remote;
 use super::{receive, times};
 
@@ -54,6 +54,9 @@ pub(super) async fn work(remote: Arc<Remote>, mut stop: watch::Receiver<bool>) {
 }
 
 async fn post(remote: &Remote, connection: &mut Option<Connection>, message: &Message) -> io::Result<()> {
+    if remote.backoff().is_paused() && !connection.as_ref().is_some_and(Connection::is_open) {
+        return Err(io::Error::other("backing off after a rejection"));
+    }
     let bytes = codec::wire(remote.local(), remote.id(), message).encode_to_vec();
     let length = bytes.len() as u64;
     let Some(url) = remote.url() else {
@@ -70,7 +73,7 @@ async fn post(remote: &Remote, connection: &mut Option<Connection>, message: &Me
         let (status, text) = connection.ask_all(request, times::POST).await?;
         accepted(remote, status, &text).await
     };
-    posting.await.inspect(|()| add(&remote.talk.sent_bytes, length)).inspect_err(|_| remote.was_not_at(&url))
+    posting.await.inspect(|()| add(&remote.talk.sent_bytes, length)).inspect_err(|error| remote.on_failure(&url, error))
 }
 
 /// Whether an answer says that what was posted was taken.
@@ -82,7 +85,7 @@ async fn accepted(remote: &Remote, status: StatusCode, text: &[u8]) -> io::Resul
         let _ = remote.shared.inbox.deliver(Incoming::Removed { by: remote.id() }).await;
     }
     let text = String::from_utf8_lossy(text.get(..200).unwrap_or(text));
-    Err(io::Error::other(format!("it answered {status}: {}", text.trim_end())))
+    Err(refusal(status, text.trim_end()))
 }
 
 /// Sends a snapshot with its store, and tells the engine how that ended.
@@ -149,7 +152,7 @@ async fn post_snapshot(remote: &Remote, message: &Message, copy: StoreCopy) -> i
         accepted(remote, status, &rest(reply).await.unwrap_or_default()).await
     };
     let (posted, bytes) = tokio::join!(posting, feeding);
-    posted.map(|()| bytes).inspect_err(|_| remote.was_not_at(&url))
+    posted.map(|()| bytes).inspect_err(|error| remote.on_failure(&url, error))
 }
 
 /// Longer than any store takes.

@@ -2,6 +2,9 @@
 //!
 //! A message takes the first way that is open: the stream of appends, the other stream, a post. Of a member that is not known yet, only posts are to be had.
 
+mod backoff;
+
+use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use detcd_core::ids::MemberId;
@@ -16,6 +19,8 @@ use detcd_io::peer::stream::Kind;
 use detcd_io::stats::add;
 use tokio::sync::{Notify, Semaphore, watch};
 
+use self::backoff::Backoff;
+use super::client::is_rejection;
 use super::counters::PeerTraffic;
 use super::stream_writer::{self, StreamBody, StreamWriter};
 use super::{Shared, pipeline, probe, stream_reader};
@@ -28,7 +33,7 @@ pub(super) struct Remote {
     pub(super) shared: Arc<Shared>,
     /// The way to it.
     pub(super) dialer: Dialer,
-    urls: Mutex<Urls>,
+    route: Route,
     appends: StreamWriter,
     messages: StreamWriter,
     pub(super) posts: Outbox,
@@ -57,6 +62,13 @@ impl Snapshots {
     pub(super) fn set_format(&self, format: Format) {
         *self.format.lock().unwrap_or_else(PoisonError::into_inner) = format;
     }
+}
+
+/// Where and when to dial a member.
+#[derive(Debug)]
+struct Route {
+    urls: Mutex<Urls>,
+    backoff: Backoff,
 }
 
 /// Where a member is tried, in turn.
@@ -94,7 +106,7 @@ impl Remote {
             id,
             shared: Arc::clone(shared),
             dialer: if is_stranger { &shared.dialer_for_strangers } else { &shared.dialer }.clone(),
-            urls: Mutex::new(Urls { urls: parse(urls), picked: 0 }),
+            route: Route { urls: Mutex::new(Urls { urls: parse(urls), picked: 0 }), backoff: Backoff::default() },
             appends: StreamWriter::new(Kind::Appends),
             messages: StreamWriter::new(Kind::Messages),
             posts: Outbox::new(limits::PIPELINE_MESSAGES_MAX, limits::STREAM_BYTES_MAX),
@@ -146,21 +158,29 @@ impl Remote {
     /// It is found elsewhere from now on.
     pub(super) fn move_to(&self, urls: &[String]) {
         let parsed = parse(urls);
-        let mut present = self.urls.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut present = self.route.urls.lock().unwrap_or_else(PoisonError::into_inner);
         if present.urls != parsed {
             *present = Urls { urls: parsed, picked: 0 };
+            self.backoff().reset();
         }
     }
 
     /// Where to try it now.
     pub(super) fn url(&self) -> Option<Url> {
-        let urls = self.urls.lock().unwrap_or_else(PoisonError::into_inner);
+        let urls = self.route.urls.lock().unwrap_or_else(PoisonError::into_inner);
         urls.urls.get(urls.picked).cloned()
     }
 
-    /// It was not there: next time it is tried elsewhere.
-    pub(super) fn was_not_at(&self, url: &Url) {
-        let mut urls = self.urls.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(super) const fn backoff(&self) -> &Backoff {
+        &self.route.backoff
+    }
+
+    /// Moves on to the member's next URL, and backs off if the failure is a rejection.
+    pub(super) fn on_failure(&self, url: &Url, error: &io::Error) {
+        if is_rejection(error) {
+            self.backoff().on_rejected();
+        }
+        let mut urls = self.route.urls.lock().unwrap_or_else(PoisonError::into_inner);
         if urls.urls.get(urls.picked) == Some(url) {
             urls.picked = (urls.picked + 1) % urls.urls.len();
         }
@@ -182,6 +202,7 @@ impl Remote {
 
     /// Takes the connection on which the member wants to hear a stream.
     pub(super) fn speak(self: &Arc<Self>, kind: Kind) -> StreamBody {
+        self.backoff().reset();
         let (opened, spoken) = self.link(kind).open();
         tracing::info!("remote-peer-id" = %self.id, stream = kind.path(), "established TCP streaming connection with remote peer");
         self.shared.streams.spawn(stream_writer::write(Arc::clone(self), kind, opened, self.stop.subscribe()));

@@ -16,7 +16,7 @@ use hyper::body::Incoming as Body;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::client::{Connection, rest, says};
+use super::client::{Connection, refusal, rest, says};
 use super::remote::Remote;
 use super::{headers, times};
 use crate::process::one_worker::on_one_worker;
@@ -43,7 +43,7 @@ pub(super) async fn hear(remote: Arc<Remote>, kind: Kind, mut stop: watch::Recei
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
-            () = sleep_until(next) => {}
+            _ = async { tokio::join!(sleep_until(next), remote.backoff().wait()) } => {}
         }
     }
 }
@@ -53,9 +53,10 @@ async fn hear_once(remote: &Remote, kind: Kind) -> io::Result<()> {
         return Err(io::Error::new(io::ErrorKind::AddrNotAvailable, "no URL of it can be used"));
     };
     let opened = Connection::open_in_place(&remote.dialer, &url).await;
-    let (mut connection, carrier) = opened.inspect_err(|_| remote.was_not_at(&url))?;
+    let (mut connection, carrier) = opened.inspect_err(|error| remote.on_failure(&url, error))?;
     let hearing = async {
-        let body = open(remote, kind, &mut connection).await.inspect_err(|_| remote.was_not_at(&url))?;
+        let body = open(remote, kind, &mut connection).await.inspect_err(|error| remote.on_failure(&url, error))?;
+        remote.backoff().reset();
         let _hearing = remote.heard();
         tracing::info!("remote-peer-id" = %remote.id(), stream = kind.path(), "established TCP streaming connection with remote peer");
         listen(remote, kind, body).await
@@ -94,7 +95,7 @@ async fn open(remote: &Remote, kind: Kind, connection: &mut Connection) -> io::R
         status => {
             let text = rest(reply).await.unwrap_or_default();
             let text = String::from_utf8_lossy(text.get(..200).unwrap_or(&text)).trim_end().to_owned();
-            Err(io::Error::other(format!("it answered {status}: {text}")))
+            Err(refusal(status, &text))
         }
     }
 }

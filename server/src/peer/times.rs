@@ -9,6 +9,8 @@ use detcd_server::config::PeerTimeouts;
 pub(super) const DIAL: Duration = Duration::from_secs(2);
 /// Between two tries to open a stream, at least.
 pub(super) const REDIAL: Duration = Duration::from_millis(100);
+/// The longest backoff after a rejection.
+pub(super) const REDIAL_MAX: Duration = Duration::from_secs(5);
 /// Between two signs of life on a stream: enough for the least patient reader.
 pub(super) const HEARTBEAT: Duration = Duration::from_millis(PeerTimeouts::LEAST.read.as_millis() as u64 / 3);
 /// For the answer to a message that was posted.
