@@ -1,5 +1,7 @@
 //! TLS of the real binary: clients with certificates, files that are replaced while it runs, and clusters that change to TLS and back.
 
+mod certificates;
+
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
