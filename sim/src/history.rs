@@ -14,6 +14,7 @@ use pb::response_op::Response;
 
 use crate::failures::Subject;
 use crate::json::{Object, list, text};
+use crate::lease_writes::{LeaseRequest, LeaseWrite};
 use crate::options::Options;
 use crate::record::{Answer, Ask, History, Operation, Outcome};
 
@@ -40,9 +41,14 @@ pub struct Head<'a> {
 pub fn write(path: &Path, head: &Head<'_>, history: &History) -> io::Result<()> {
     let mut file = BufWriter::new(File::create(path)?);
     writeln!(file, "{}", first_line(head, history))?;
+    let mut lease_writes = history.lease_writes.iter().peekable();
     for operation in &history.operations {
+        while let Some(write) = lease_writes.next_if(|write| write.completed < operation.completed) {
+            writeln!(file, "{}", lease_line(write))?;
+        }
         writeln!(file, "{}", line(operation))?;
     }
+    lease_writes.try_for_each(|write| writeln!(file, "{}", lease_line(write)))?;
     file.flush()
 }
 
@@ -62,7 +68,7 @@ fn first_line(head: &Head<'_>, history: &History) -> String {
         .with("commit", &text(&subject.commit))
         .with("members", &options.cluster.members.to_string());
     let head = if is_known { head.with("compacted", &unasked) } else { head };
-    head.with("operations", &history.operations.len().to_string()).close()
+    head.with("operations", &(history.operations.len() + history.lease_writes.len()).to_string()).close()
 }
 
 /// One operation.
@@ -75,6 +81,25 @@ pub fn line(operation: &Operation) -> String {
         .with("completed", &completed.to_string())
         .with("ask", &asked(ask))
         .with("outcome", &ended(outcome))
+        .close()
+}
+
+fn lease_line(write: &LeaseWrite) -> String {
+    let (name, id) = match write.request {
+        LeaseRequest::Grant(id) => ("grant", id),
+        LeaseRequest::Revoke(id) => ("revoke", id),
+    };
+    let outcome = match &write.result {
+        Ok(revision) => named("answered", &Object::default().number("revision", *revision).close()),
+        Err(status) if write.is_not_found() => ended(&Outcome::Rejected(status.code(), status.message().to_owned())),
+        Err(status) => named("unknown", &text(status.message())),
+    };
+    Object::default()
+        .with("client", &write.client.to_string())
+        .with("invoked", &write.invoked.to_string())
+        .with("completed", &write.completed.to_string())
+        .with("ask", &named(name, &Object::default().number("id", id).close()))
+        .with("outcome", &outcome)
         .close()
 }
 

@@ -36,6 +36,7 @@ pub mod import;
 #[cfg(madsim)]
 pub(crate) mod json;
 #[cfg(madsim)]
+pub mod lease_writes;
 pub mod leases;
 #[cfg(madsim)]
 pub(crate) mod ledger;

@@ -98,7 +98,7 @@ mod with {
     }
 
     /// Every bug that a single member can have, and what it is.
-    const ALL: [(Mutant, &str); 62] = [
+    const ALL: [(Mutant, &str); 63] = [
         (Mutant::Io(io::Mutant::ReportBeforeSync), "a write is acknowledged before its sync"),
         (Mutant::Raft(raft::Mutant::OwnMatchAtAppend), "an entry is applied before it is in the log (etcd 14370)"),
         (Mutant::Io(io::Mutant::SyncErrorIgnored), "the error of a sync is passed over"),
@@ -172,6 +172,7 @@ mod with {
             "a step for laggards reads all that the first of them lacks (etcd 22264)",
         ),
         (Mutant::Io(io::Mutant::SerializableBehind), "a serializable read does not see the last revision"),
+        (Mutant::Io(io::Mutant::LeaseHeaderCurrent), "a lease grant or revoke returns the current revision"),
         (Mutant::Io(io::Mutant::LastKeyUntold), "whoever looks at a lease is not told of its last key"),
         (
             Mutant::Core(core::Mutant::TombstoneDropped),

@@ -14,6 +14,7 @@ use tonic::Code;
 
 use crate::check::durability::revision_of;
 use crate::check::rights::Claim;
+use crate::lease_writes::LeaseWrite;
 use crate::leases::now;
 use crate::timeline::{Timeline, TimelineEntry, TraceEvent};
 
@@ -188,6 +189,8 @@ impl Operation {
 pub struct History {
     /// The operations.
     pub operations: Vec<Operation>,
+    /// Lease grants and revokes, in the order of their ends.
+    pub lease_writes: Vec<LeaseWrite>,
     /// What stores measured of themselves, in order.
     pub sizes: Vec<Sized>,
     /// The revisions of compactions that members made by age, once somebody has read the log: at which moments is not known here.
@@ -205,6 +208,13 @@ impl History {
     /// How many events there were.
     #[must_use]
     pub const fn events(&self) -> u64 {
+        self.events
+    }
+
+    /// Ends the request that began at event `invoked`, and returns the new event.
+    pub(crate) fn complete(&mut self, invoked: u64) -> u64 {
+        self.sent.remove(&invoked);
+        self.events += 1;
         self.events
     }
 

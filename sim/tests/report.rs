@@ -290,9 +290,10 @@ fn a_history_has_a_line_for_each_operation() {
     std::fs::remove_dir_all(&directory).unwrap();
     let mut lines = text.lines();
     let head = lines.next().unwrap();
-    assert!(head.contains(&format!("\"operations\":{}}}", verdict.operations)), "{head}");
+    let of_leases = text.matches("\"ask\":{\"grant\"").count() + text.matches("\"ask\":{\"revoke\"").count();
+    assert!(head.contains(&format!("\"operations\":{}}}", verdict.operations + of_leases)), "{head}");
     assert!(head.contains("\"commit\":\"c0ffee\"") && head.contains(&format!("\"less\":\"{SHORT}\"")), "{head}");
-    assert_eq!(lines.clone().count(), verdict.operations);
+    assert_eq!(lines.clone().count(), verdict.operations + of_leases);
     assert!(verdict.operations > 500);
     for line in lines {
         assert_eq!(skip_json(line), "");

@@ -7,7 +7,7 @@ use super::quiet_period::QuietPeriod;
 use super::quota::{self, Quotas};
 use super::replay::{self, has_log};
 use super::rights::{self, Grounds};
-use super::{Violation, archive, bounds, heard, latency, lease, locks, progress, watch};
+use super::{Violation, archive, bounds, heard, latency, lease, lease_headers, locks, progress, watch};
 use crate::clients::context::ClientContext;
 use crate::leases::LeaseHistory;
 use crate::machine::Machine;
@@ -41,6 +41,7 @@ pub(crate) fn judge(
         let grounds = Grounds { log: &log, carried, rows: &rows, progress };
         rights::check(&grounds, &history, |client| users.name_of(client))?;
     }
+    lease_headers::check(&history.lease_writes, &log, &replayed.carried)?;
     locks::check(&history)?;
     let quotas: Vec<u64> = worlds.iter().map(|world| world.options.member.quota_bytes).collect();
     if quotas.iter().any(|bytes| *bytes > 0) {

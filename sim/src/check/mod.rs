@@ -11,6 +11,7 @@ pub mod heard;
 pub mod judge;
 pub mod latency;
 pub mod lease;
+pub mod lease_headers;
 pub mod linear;
 pub mod locks;
 pub mod log_progress;

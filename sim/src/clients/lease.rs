@@ -12,6 +12,7 @@ use super::context::ClientContext;
 use super::keys::Keys;
 use super::link::Link;
 use super::{NO_ANSWER, PATIENCE};
+use crate::lease_writes::LeaseRequest;
 use crate::leases::{Did, Look, Saw, now};
 use crate::options::{chance, pick};
 use crate::record::{Answer, Ask, Outcome};
@@ -19,6 +20,8 @@ use crate::timeline::TraceEvent;
 
 /// The first number of such a client.
 pub const FIRST: u64 = 100;
+
+type Header = Option<pb::ResponseHeader>;
 
 /// How a client treats its lease.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -135,6 +138,8 @@ impl Holder {
                 let key = self.key();
                 self.put(key, id).await
             }
+            Did::Grant(ttl) => self.write(LeaseRequest::Grant(id), self.grant(id, ttl)).await,
+            Did::Revoke => self.write(LeaseRequest::Revoke(id), self.revoke(id)).await,
             did => match tokio::time::timeout(PATIENCE, self.send(id, did)).await {
                 Ok(Ok(saw)) => saw,
                 Ok(Err(status)) if status.code() == Code::NotFound => Saw::Gone,
@@ -146,14 +151,32 @@ impl Holder {
         saw
     }
 
+    /// Sends a grant or revoke, and records it in the history.
+    async fn write(&self, request: LeaseRequest, call: impl Future<Output = Result<Header, Status>>) -> Saw {
+        let invoked = self.context.recorder.begin();
+        let result = tokio::time::timeout(PATIENCE, call).await.unwrap_or_else(|_| Err(Status::unknown(NO_ANSWER)));
+        let saw = match &result {
+            Ok(_) => Saw::Done,
+            Err(status) if status.code() == Code::NotFound => Saw::Gone,
+            Err(_) => Saw::Unknown,
+        };
+        let result = result.map(|header| header.map_or(0, |header| header.revision));
+        self.context.recorder.end_lease_write(self.id, request, invoked, result);
+        saw
+    }
+
+    async fn grant(&self, id: i64, ttl: i64) -> Result<Header, Status> {
+        let granted = self.link.lease_grant(&pb::LeaseGrantRequest { id, ttl }).await?;
+        assert_eq!((granted.id, granted.ttl), (id, ttl.max(2)), "what was granted is what was asked for");
+        Ok(granted.header)
+    }
+
+    async fn revoke(&self, id: i64) -> Result<Header, Status> {
+        Ok(self.link.lease_revoke(&pb::LeaseRevokeRequest { id }).await?.header)
+    }
+
     async fn send(&self, id: i64, did: Did) -> Result<Saw, Status> {
         Ok(match did {
-            Did::Grant(ttl) => {
-                let request = pb::LeaseGrantRequest { id, ttl };
-                let granted: pb::LeaseGrantResponse = self.link.lease_grant(&request).await?;
-                assert_eq!((granted.id, granted.ttl), (id, ttl.max(2)), "what was granted is what was asked for");
-                Saw::Done
-            }
             Did::Renew => {
                 let answer = self.link.renew(pb::LeaseKeepAliveRequest { id }).await?;
                 let Some(answer) = answer else { return Ok(Saw::Unknown) };
@@ -188,11 +211,7 @@ impl Holder {
                     Err(_) => Saw::Gone,
                 }
             }
-            Did::Revoke => {
-                self.link.lease_revoke(&pb::LeaseRevokeRequest { id }).await?;
-                Saw::Done
-            }
-            Did::Attach => unreachable!("a put is an operation of its own"),
+            Did::Attach | Did::Grant(_) | Did::Revoke => unreachable!("writes are recorded in the history"),
         })
     }
 

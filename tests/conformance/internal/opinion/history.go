@@ -53,6 +53,13 @@ type Request struct {
 	Txn     *Txn     `json:"txn"`
 	Hash    *Hash    `json:"hash"`
 	Compact *Compact `json:"compact"`
+	Grant   *Lease   `json:"grant"`
+	Revoke  *Lease   `json:"revoke"`
+}
+
+// Lease names the lease of a grant or revoke.
+type Lease struct {
+	ID int64 `json:"id"`
 }
 
 type Put struct {

@@ -207,10 +207,13 @@ func prepare(history *History) *trial {
 			event.turn = turn
 		}
 	}
-	t.isContradicted = t.isTooEarly(history) || !t.agrees(empty())
-	// A lease may end on its own and take its keys along.
+	lifetimes := leaseLifetimes(history)
+	t.isContradicted = t.isTooEarly(history) || !t.agrees(empty()) || usesLeaseOutsideLifetime(history, lifetimes)
+	// A lease may expire, or be revoked without a response, unless a revoke found it still alive.
 	for lease, invoked := range leases {
-		t.add(&event{lease: lease}, invoked, never)
+		if len(lifetimes[lease].revoked) == 0 {
+			t.add(&event{lease: lease}, invoked, never)
+		}
 	}
 	return t
 }
@@ -225,6 +228,12 @@ func (t *trial) note(operation *Operation) {
 	switch {
 	case ask.Hash != nil || outcome.Refused != nil:
 		// Hashes are for others to judge; who was turned away did nothing.
+	case ask.Grant != nil || ask.Revoke != nil:
+		// Without a response, a grant changes no key and a revoke is the same as an expiry.
+		if outcome.Answered != nil {
+			t.last = max(t.last, outcome.Answered.Revision)
+			t.add(&event{Operation: operation}, operation.Invoked, operation.Completed)
+		}
 	case outcome.Rejected != nil:
 		isOfLease := outcome.Rejected.Text == leaseNotFound && ask.Put != nil && ask.Put.Lease != 0 && !isUnlawful(ask)
 		if !isOfLease {
@@ -259,6 +268,10 @@ func (t *trial) step(before state, event *event, known attempts) (bool, any) {
 		return t.lost(before, event, known)
 	case event.Outcome.Rejected != nil:
 		return t.isRejected(before, event), before
+	case event.Ask.Grant != nil:
+		return event.Outcome.Answered.Revision == before.revision, before
+	case event.Ask.Revoke != nil:
+		return t.revoke(before, event)
 	case event.Ask.Compact != nil:
 		if event.Outcome.Answered.Revision < before.revision || len(before.view().rejections(&event.Ask)) > 0 {
 			return false, before
