@@ -16,6 +16,8 @@
 //	conformance mixed [flags]            operations through clusters of both
 //	conformance users [flags]            operations by users with different rights
 //	conformance tools [flags]            detcdctl and detcdutl beside etcdctl and etcdutl
+//	conformance certificates [flags]     verdicts on generated certificate chains
+//	conformance handshakes [flags]       the duration of a TLS 1.3 handshake
 //	conformance make-corpus -out DIR     logs for detcd's own tests, judged by etcd's code
 //	conformance make-directories -out DIR  data directories for detcd's own tests
 //	conformance make-peer-corpus -out DIR  messages and streams of members for detcd's own tests
@@ -86,6 +88,8 @@ func start(args []string) int {
 		failed, err = mixedOnly(args[1:])
 	case len(args) > 0 && args[0] == "users":
 		failed, err = usersOnly(args[1:])
+	case len(args) > 0 && args[0] == "certificates":
+		failed, err = certificatesOnly(args[1:])
 	case len(args) > 0 && args[0] == "tools":
 		failed, err = toolsOnly(args[1:])
 	case len(args) > 0 && args[0] == "make-peer-corpus":
@@ -108,7 +112,7 @@ func start(args []string) int {
 // alone are comparisons that a word asks for.
 var alone = map[string]comparison{
 	"addresses": addresses.Run, "monitor": monitor.Run, "peers": peers.Run, "starts": starts.Run, "signals": signals.Run, "quota": run.Quota, "locks": locks.Run,
-	"packages": packages.Run, "gateway": gateway.Run, "api": api.Run,
+	"packages": packages.Run, "gateway": gateway.Run, "api": api.Run, "handshakes": timeHandshakes,
 }
 
 type options struct {
@@ -123,6 +127,7 @@ type options struct {
 	starts, quota, users bool
 	locks, packages      bool
 	gateway, api, tools  bool
+	certificates         bool
 	jobs                 int
 	replay, dir          string
 }
@@ -154,6 +159,7 @@ func parse(args []string) (options, error) {
 	flags.BoolVar(&o.gateway, "gateway", true, "compare answers in JSON")
 	flags.BoolVar(&o.api, "api", true, "call every method and route, and bring about every error")
 	flags.BoolVar(&o.tools, "tools", true, "compare detcdctl and detcdutl with etcdctl and etcdutl")
+	flags.BoolVar(&o.certificates, "certificates", true, "compare verdicts on generated certificate chains")
 	flags.BoolVar(&o.users, "users", true, "give half as many operations in the names of users with different rights, too")
 	flags.IntVar(&o.jobs, "jobs", 4, "comparisons at a time")
 	flags.StringVar(&o.replay, "replay", "", "repeat this script instead of drawing operations")

@@ -11,6 +11,7 @@ import (
 
 	"detcd.io/conformance/internal/addresses"
 	"detcd.io/conformance/internal/api"
+	"detcd.io/conformance/internal/chains"
 	"detcd.io/conformance/internal/clusters"
 	"detcd.io/conformance/internal/gateway"
 	"detcd.io/conformance/internal/locks"
@@ -45,6 +46,13 @@ func units(ctx context.Context, o options, config run.Config) (all []unit, err e
 			return nil, err
 		}
 		onBoth("tools", true, compare)
+	}
+	if o.certificates {
+		compare, err := sameCertificates(ctx, o.etcdctl, o.seed, chains.DefaultRandom)
+		if err != nil {
+			return nil, err
+		}
+		onBoth("certificates", true, compare)
 	}
 	onBoth("starts", o.starts, starts.Run)
 	onBoth("api", o.api, api.Run)
