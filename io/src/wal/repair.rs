@@ -42,52 +42,62 @@ pub async fn repair<D: Disk>(disk: &D, dir: &Path) -> Result<Repaired, WalError>
     };
     let Segment { path, file, .. } = Segment::open(disk, dir, name).await?;
     tracing::info!(path = %path.display(), "repairing");
-    let source = Source::new(Arc::clone(&file), path.clone()).await?;
-    let mut decoder = Decoder::new(VecDeque::from([source]));
-    let error = loop {
-        match decoder.next().await {
-            Ok(Some(_)) => {}
-            Ok(None) => return Ok(Repaired::Sound),
-            Err(error) => break error,
-        }
-    };
+    let (offset, Some(error)) = find_end(&file, &path).await? else { return Ok(Repaired::Sound) };
     if !error.is_repairable() {
         return Err(error);
     }
-    let offset = decoder.offset();
-    let copy = copy_before_discard(disk, dir, &file, &path, offset).await?;
+    let copy = keep_copy(disk, dir, &file, &path).await?;
     file.set_size(offset).await.map_err(Fault::disk("truncate", &path))?;
     file.sync_all().await.map_err(Fault::disk("sync", &path))?;
-    let copy_name = copy.as_deref().map(|copy| copy.display().to_string());
-    tracing::warn!(path = %path.display(), copy = copy_name, offset, %error, "repaired WAL");
-    Ok(copy.map_or(Repaired::CutWithoutCopy, |copy| Repaired::Cut { file: path, offset, copy }))
+    tracing::warn!(path = %path.display(), copy = %copy.display(), offset, %error, "repaired WAL");
+    Ok(copy.0.map_or(Repaired::CutWithoutCopy, |copy| Repaired::Cut { file: path, offset, copy }))
 }
 
-/// Makes a durable copy of a segment before its bytes from `offset` on are discarded. `None` if the disk is too full.
-pub(super) async fn copy_before_discard<D: Disk>(
+/// The end of the last intact record of a segment, and the damage that follows it.
+async fn find_end<F: File>(file: &Arc<F>, path: &Path) -> Result<(u64, Option<WalError>), Fault> {
+    let mut decoder = Decoder::new(VecDeque::from([Source::new(Arc::clone(file), path.to_owned()).await?]));
+    loop {
+        match decoder.next().await {
+            Ok(Some(_)) => {}
+            Err(WalError::Fault(fault)) => return Err(fault),
+            end => return Ok((decoder.offset(), end.err())),
+        }
+    }
+}
+
+/// The path of a segment's copy, unless the disk had no space for one.
+pub(super) struct KeptCopy(Option<PathBuf>);
+
+impl KeptCopy {
+    pub(super) fn display(&self) -> impl std::fmt::Display {
+        self.0.as_deref().unwrap_or_else(|| Path::new("none")).display()
+    }
+}
+
+/// Makes a durable copy of a segment before the bytes behind its last intact record are discarded.
+pub(super) async fn keep_copy<D: Disk>(
     disk: &D,
     dir: &Path,
-    file: &D::File,
+    file: &Arc<D::File>,
     path: &Path,
-    offset: u64,
-) -> Result<Option<PathBuf>, Fault> {
-    for (part, frees_spare) in [(Part::Whole, false), (Part::From(offset), false), (Part::From(offset), true)] {
+) -> Result<KeptCopy, Fault> {
+    match try_copy(disk, dir, file, path, Part::Whole).await {
+        Err(fault) if fault.is_no_room() => tracing::warn!(%fault, "failed to copy the whole WAL segment"),
+        copied => return copied.map(Some).map(KeptCopy),
+    }
+    let (offset, _) = find_end(file, path).await?;
+    for frees_spare in [false, true] {
         if frees_spare {
             remove_if_there(disk, &spare_path(dir, 0)).await?;
             remove_if_there(disk, &spare_path(dir, 1)).await?;
         }
-        match try_copy(disk, dir, file, path, part).await {
-            Err(fault) if fault.is_no_room() => tracing::warn!(%fault, ?part, "failed to copy a torn WAL segment"),
-            copied => return copied.map(Some),
+        match try_copy(disk, dir, file, path, Part::From(offset)).await {
+            Err(fault) if fault.is_no_room() => tracing::warn!(%fault, "failed to copy the torn end of the WAL"),
+            copied => return copied.map(Some).map(KeptCopy),
         }
     }
     tracing::error!(path = %path.display(), offset, "the disk is full; discarding the torn end of the WAL without a copy");
-    Ok(None)
-}
-
-/// Makes a durable copy of a whole segment.
-pub(super) async fn keep_copy<D: Disk>(disk: &D, dir: &Path, file: &D::File, path: &Path) -> Result<PathBuf, Fault> {
-    try_copy(disk, dir, file, path, Part::Whole).await
+    Ok(KeptCopy(None))
 }
 
 /// The part of a segment to copy.

@@ -70,7 +70,7 @@ impl<D: Disk> Wal<D> {
     /// Classifies the space that is left while there is no next segment, and refills the reserve if it runs out.
     pub(super) async fn check_reserve(&mut self) -> Result<DiskSpace, Fault> {
         let floor = self.options.segment_bytes / ELECTION_SHARE;
-        let has_reserve = self.has_allocated(floor) || self.extend(2 * floor).await? || self.has_allocated(floor);
+        let has_reserve = self.has_allocated(floor) || self.extend(2 * floor).await? || self.extend(floor).await?;
         Ok(if has_reserve { DiskSpace::None } else { DiskSpace::Exhausted })
     }
 
@@ -85,14 +85,12 @@ impl<D: Disk> Wal<D> {
         }
         self.unless_failed()?;
         let tail = self.tail();
-        self.allocation.active_bytes = tail.file.size().await.map_err(Fault::disk("read the length of", &tail.path))?;
-        if self.has_allocated(bytes) {
-            return Ok(true);
-        }
+        let present = tail.file.size().await.map_err(Fault::disk("read the length of", &tail.path))?;
         let needed = self.end.offset + self.end.pending.len() as u64 + bytes;
-        // A segment that repair has truncated gets its full length back in one step.
-        let full_length = Some(self.options.segment_bytes).filter(|length| needed < *length);
-        for length in full_length.into_iter().chain([needed]) {
+        // A segment that repair has truncated gets its full length back in one step. The present length is allocated
+        // already, unless the file is a sparse copy.
+        let lengths = [present.max(self.options.segment_bytes), present, needed];
+        for length in lengths.into_iter().filter(|length| needed <= *length) {
             // Fewer zeros than a frame head would be read as a torn write.
             let (length, tail) = (length.next_multiple_of(FRAME_HEAD_BYTES), self.tail());
             match tail.file.allocate(length).await.map_err(Fault::disk("preallocate", &tail.path)) {
