@@ -60,7 +60,10 @@ impl Disk for SimDisk {
                     (Ok(Node::File(_)), Access::CreateNew) => return Err(io::ErrorKind::AlreadyExists.into()),
                     (Ok(Node::File(inode)), _) => inode,
                     (Err(error), Access::Read | Access::Write) => return Err(error),
-                    (Err(_), Access::WriteOrCreate | Access::CreateNew) => inner.image.create(path)?,
+                    (Err(_), Access::WriteOrCreate | Access::CreateNew) => {
+                        inner.check_room_for_name(path)?;
+                        inner.image.create(path)?
+                    }
                 };
                 Ok((inode, inner.next_handle()))
             },
@@ -86,7 +89,11 @@ impl Disk for SimDisk {
             (_, true) => Work::Receive,
             _ => Work::Rename,
         };
-        self.life.call(work, name, |inner| inner.image.rename(source, target)).await
+        self.life
+            .call(work, name, |inner| {
+                inner.check_room_for_name(target).and_then(|()| inner.image.rename(source, target))
+            })
+            .await
     }
 
     async fn remove_file(&self, path: &Path) -> io::Result<()> {
@@ -162,7 +169,7 @@ impl SimFile {
                 if size_bytes <= size {
                     return Ok(());
                 }
-                inner.check_room(size_bytes - size)?;
+                inner.check_file_room(size_bytes - size)?;
             }
             inner.image.content(self.inode).resize(size_bytes);
             Ok(())
@@ -191,7 +198,7 @@ impl File for SimFile {
             let size = inner.image.content(self.inode).bytes().len() as u64;
             let end = offset + bytes.len() as u64;
             if size < end {
-                inner.check_room(end - size)?;
+                inner.check_file_room(end - size)?;
             }
             inner.image.content(self.inode).write(offset, bytes);
             Ok(())

@@ -137,6 +137,14 @@ impl FaultSchedule {
         self.machine.look().trace.show(|| TraceEvent::Note(what.to_owned()));
     }
 
+    fn fill_disk(&mut self) {
+        self.note("the disk is nearly full");
+        let mut inner = self.machine.look();
+        inner.trouble.room = Some(inner.image.used_bytes() + self.dice.draw(0, 20_000));
+        inner.trouble.has_free_pages = chance(&mut self.dice_of_failures, 500);
+        inner.trouble.names_need_room = chance(&mut self.dice_of_failures, 300);
+    }
+
     /// Everything that is due.
     fn strike(&mut self, world: &World) {
         let now = Instant::now();
@@ -187,10 +195,7 @@ impl FaultSchedule {
             self.pauses.relief();
         }
         if is_due(self.next.full) {
-            self.note("the disk is nearly full");
-            let mut inner = self.machine.look();
-            inner.trouble.room = Some(inner.image.used_bytes() + self.dice.draw(0, 20_000));
-            drop(inner);
+            self.fill_disk();
             self.pauses.trouble();
             self.next.full = self.draw(faults.full_millis);
             self.next.relief = self.draw(2_000);

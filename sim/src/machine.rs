@@ -84,6 +84,10 @@ pub struct ActiveFaults {
     pub failing: Failing,
     /// Bytes that the disk can hold, if it is short of room.
     pub room: Option<u64>,
+    /// Whether the store has free pages, as after a compaction, so that its commits succeed on a full disk.
+    pub has_free_pages: bool,
+    /// Whether new directory entries fail on a full disk, as on XFS or without free inodes.
+    pub names_need_room: bool,
     /// The longest a call may take, in milliseconds; a sync takes up to four times as long.
     pub slow_millis: u64,
     /// The longest that a commit of the store takes besides, in milliseconds.
@@ -373,14 +377,23 @@ impl Inner {
         true
     }
 
-    /// Whether files may take so many bytes more; if not, it is the error of a full disk.
-    pub fn check_room(&mut self, more: u64) -> io::Result<()> {
-        let Some(room) = self.trouble.room else { return Ok(()) };
-        if self.image.used_bytes() + more <= room {
-            return Ok(());
-        }
-        self.excuse();
-        Err(io::ErrorKind::StorageFull.into())
+    /// Whether files may take so many bytes more; if not, it is the error of a full disk. Unlike a failed sync, that
+    /// is no excuse for the member to exit.
+    pub fn check_file_room(&self, more: u64) -> io::Result<()> {
+        let is_full = self.trouble.room.is_some_and(|room| room < self.image.used_bytes() + more);
+        if is_full { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
+    }
+
+    /// The same for the store.
+    pub fn check_room(&self, more: u64) -> io::Result<()> {
+        if self.trouble.has_free_pages { Ok(()) } else { self.check_file_room(more) }
+    }
+
+    /// Whether there is room for a new name among WAL segments or `.snap` files.
+    pub fn check_room_for_name(&self, path: &Path) -> io::Result<()> {
+        const ENTRY_BYTES: u64 = 4_096;
+        let is_affected = path.parent().is_some_and(|parent| parent.ends_with("wal") || parent.ends_with("snap"));
+        if self.trouble.names_need_room && is_affected { self.check_file_room(ENTRY_BYTES) } else { Ok(()) }
     }
 }
 

@@ -456,8 +456,15 @@ impl World {
         None
     }
 
-    /// A member may end with a fault of the disk, if the disk failed in its life.
+    /// A member may end with a fault of the disk, if the disk failed in its life. A full disk is no failure; it may only
+    /// prevent the creation of a new member's WAL.
     fn judge_fault(&self, fault: &Fault) -> Option<Violation> {
+        if fault.is_no_room()
+            && self.state == State::Starting
+            && self.machine.look().image.list(self.log_dir()).is_err()
+        {
+            return None;
+        }
         let is_disk = matches!(fault, Fault::Disk { .. } | Fault::AfterFault { .. });
         if is_disk && self.machine.has_excuse() {
             return None;
