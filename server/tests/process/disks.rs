@@ -109,8 +109,8 @@ fn last_word(home: &Home) -> String {
 async fn a_store_that_cannot_grow_stops_the_member_and_the_next_start_is_whole() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
-    // Larger than a file of the log. The signal that comes with the limit is nobody's affair.
-    let mut member = limited(&home, "trap '' XFSZ; ulimit -f $((80 * 1024))");
+    // 80 MiB beyond the store's reserve. The signal that comes with the limit is nobody's affair.
+    let mut member = limited(&home, "trap '' XFSZ; ulimit -f $((144 * 1024))");
     let mut client = home.serves(&mut member).await;
     let (written, refused) = fill(&mut client, 200).await;
     assert!(refused.is_some() && 40 < written, "{written}");
@@ -123,12 +123,12 @@ async fn a_store_that_cannot_grow_stops_the_member_and_the_next_start_is_whole()
     assert!(i64::from(written) <= count(&mut client).await, "acknowledged, and lost");
 }
 
-/// Room for two files of the log and for little else, until the filler goes: then for all that these files may hold.
+/// Room for two files of the log, the store's reserve and for little else, until the filler goes: then for all that these files may hold.
 #[tokio::test]
 async fn a_full_disk_takes_no_writes_until_there_is_room_and_a_start_says_so() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
-    let Some(disk) = SmallDisk::mount(&home.data_dir(), 300) else { return println!("{LEFT_OUT}") };
+    let Some(disk) = SmallDisk::mount(&home.data_dir(), 364) else { return println!("{LEFT_OUT}") };
     let filler = disk.path("filler");
     let mut member = run_by(&home, disk.command("env"));
     let mut client = home.serves(&mut member).await;

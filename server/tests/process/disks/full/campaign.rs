@@ -79,7 +79,9 @@ impl Campaign {
         let chosen = victims[self.rng.draw(0, victims.len() as u64 - 1) as usize];
         self.nodes[chosen].count(true).await;
         let is_full = self.nodes[chosen].gauge_is_set("etcd_disk_full");
-        for (gauge, what) in [("etcd_disk_full", "refused writes"), ("etcd_disk_reserve_exhausted", "used up its reserve")] {
+        for (gauge, what) in
+            [("etcd_disk_full", "refused writes"), ("etcd_disk_reserve_exhausted", "used up its reserve")]
+        {
             if self.nodes[chosen].gauge_is_set(gauge) {
                 self.note(format!("{victim:?} {what}"));
             }

@@ -58,7 +58,8 @@ impl Node {
 
     fn last_log(&self) -> String {
         let log = self.home.log();
-        let lines: Vec<_> = log.lines().filter(|line| !line.contains("took too long")).collect();
+        let lines: Vec<_> =
+            log.lines().filter(|line| !line.contains("took too long") && !line.contains("request stats")).collect();
         lines[lines.len().saturating_sub(40)..].join("\n")
     }
 
@@ -94,7 +95,8 @@ impl Node {
     }
 
     async fn status(&mut self) -> pb::StatusResponse {
-        let status = async |node: &Self| MaintenanceClient::new(node.channel.clone()).status(pb::StatusRequest {}).await;
+        let status =
+            async |node: &Self| MaintenanceClient::new(node.channel.clone()).status(pb::StatusRequest {}).await;
         self.eventually("status", status).await.into_inner()
     }
 
@@ -108,7 +110,8 @@ impl Node {
             if let Err(status) = self.kv().put(put(key(number), MEBIBYTE)).await {
                 let cause = status.metadata().get("detcd-cause").map(|cause| cause.to_str().unwrap());
                 let refusal = (status.code(), status.message(), cause);
-                let expected = (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded", Some("disk-full"));
+                let expected =
+                    (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded", Some("disk-full"));
                 assert_eq!(refusal, expected, "{}", self.last_log());
                 return number;
             }

@@ -80,7 +80,13 @@ impl Ledger {
     }
 
     async fn delete(&self, channel: &Channel) -> Result<(), Status> {
-        let oldest = self.present.lock().unwrap().first_entry().filter(|entry| entry.key()[2] != b'b').map(|entry| entry.remove_entry());
+        let oldest = self
+            .present
+            .lock()
+            .unwrap()
+            .first_entry()
+            .filter(|entry| entry.key()[2] != b'b')
+            .map(|entry| entry.remove_entry());
         let Some((key, _)) = oldest else { return Ok(()) };
         let delete = pb::DeleteRangeRequest { key: key.clone(), ..Default::default() };
         let deleted = KvClient::new(channel.clone()).delete_range(delete).await?.into_inner().deleted;
