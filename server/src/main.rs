@@ -14,6 +14,7 @@ mod transport;
 
 use std::ffi::OsString;
 use std::io::Write as _;
+use std::path::Path;
 use std::process::ExitCode;
 
 use detcd_io::boot::machine::go_arch;
@@ -80,7 +81,8 @@ fn start(config: &Config, told: &Told, lines: &[Line], settings: Vec<String>) ->
     lines.iter().for_each(|line| log.write(line));
     log.write(&Line::new(Severity::Info, "Running: ").with("args", redacted_command_line()));
     let info = ProcessInfo { settings, log: log.clone() };
-    let ended = lock_memory(config).and_then(|()| run(config, told, &info).map_err(|failure| failure.line()));
+    let prepared = check_mangled_data_dir(config).and_then(|()| lock_memory(config));
+    let ended = prepared.and_then(|()| run(config, told, &info).map_err(|failure| failure.line()));
     match &ended {
         Ok(_) => log.write(&Line::new(Severity::Info, "closed etcd server")),
         Err(line) => log.write(line),
@@ -90,6 +92,17 @@ fn start(config: &Config, told: &Told, lines: &[Line], settings: Vec<String>) ->
         end_by(signal);
     }
     if ended.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Earlier builds replaced invalid UTF-8 in `--data-dir` with U+FFFD. A member that ran so must not start empty.
+fn check_mangled_data_dir(config: &Config) -> Result<(), Line> {
+    let data_dir = &config.data.places.data_dir;
+    let mangled = data_dir.to_string_lossy();
+    if data_dir.join("member").exists() || !Path::new(&*mangled).join("member").exists() {
+        return Ok(());
+    }
+    let line = Line::new(Severity::Fatal, "--data-dir is not UTF-8, and an earlier build stored this member elsewhere");
+    Err(line.with("found", &*mangled).with("hint", "rename that directory to the value of --data-dir"))
 }
 
 fn lock_memory(config: &Config) -> Result<(), Line> {

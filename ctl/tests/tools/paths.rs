@@ -46,3 +46,16 @@ fn variables_keys_sockets_and_log_files_may_have_non_utf8_paths() {
          detcdctl --cert {files}/cert.pem --cacert {files}/cert.pem --insecure-skip-tls-verify get a"
     ));
 }
+
+#[test]
+fn a_member_does_not_start_empty_beside_the_directory_of_an_earlier_build() {
+    let mut member = Member::stopped();
+    member.start("--data-dir d\u{fffd}");
+    member.run("detcdctl put a 1");
+    member.stop();
+    let urls = "--listen-client-urls unix://c:1 --advertise-client-urls unix://c:1 --listen-peer-urls unix://p:1";
+    member.refuses(&format!("timeout 60 detcd {urls} --data-dir d{X}"), 1, "rename that directory");
+    member.run(&format!("mv d\u{fffd} d{X}"));
+    member.start(&format!("--data-dir d{X}"));
+    assert_eq!(member.run("detcdctl get a"), "a\n1\n");
+}
