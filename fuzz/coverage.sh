@@ -21,6 +21,7 @@ attacked() {
     config) echo server/src/config ;;
     json) echo server/src/json ;;
     peer) echo io/src/peer/{codec,msgappv2,fast_decode,size_check,stream}.rs io/src/codec/wire.rs ;;
+    requests) echo server/src/{http,gateway,grpc} server/src/transport/{grpc,shortcut,compression,deadline}.rs ;;
     snap) echo io/src/snap.rs ;;
     snapshot) echo io/src/peer/{snapshot_head,snapshot_receiver}.rs io/src/bbolt/{page,read}.rs io/src/boot/import/source.rs io/src/workers/install_snapshot.rs ;;
     wal) echo io/src/wal/{decoder,entry,record,recover,repair}.rs io/src/codec/wire.rs ;;
@@ -28,7 +29,7 @@ attacked() {
   esac
 }
 
-[ $# -gt 0 ] || set -- apply bbolt boot config json peer snap snapshot wal
+[ $# -gt 0 ] || set -- apply bbolt boot config json peer requests snap snapshot wal
 host=$(rustc -vV | sed -n 's/^host: //p')
 tools=$(rustc +nightly --print sysroot)/lib/rustlib/$host/bin
 # Fuzzers' own functions and tests are not what is attacked.

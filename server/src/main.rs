@@ -4,6 +4,9 @@
 //! cannot be read. A member that is told to end by a signal ends by that signal, as etcd does.
 
 mod discovery;
+#[cfg(test)]
+#[expect(unreachable_pub, reason = "the library exports it in a fuzzing build")]
+mod fuzz_requests;
 mod gateway;
 mod http;
 mod metrics;
@@ -80,6 +83,7 @@ fn start(config: &Config, told: &Told, lines: &[Line], settings: Vec<String>) ->
     tracing::subscriber::set_global_default(subscriber).expect("nobody else sets the subscriber");
     lines.iter().for_each(|line| log.write(line));
     log.write(&Line::new(Severity::Info, "Running: ").with("args", redacted_command_line()));
+    peer::times::configure(config.raft.timeouts);
     let info = ProcessInfo { settings, log: log.clone() };
     let prepared = check_mangled_data_dir(config).and_then(|()| lock_memory(config));
     let ended = prepared.and_then(|()| run(config, told, &info).map_err(|failure| failure.line()));

@@ -47,7 +47,7 @@ use crate::peer::counters::PeerCounters;
 use crate::peer::discovery::others;
 use crate::peer::member_client::HttpMemberClient;
 use crate::peer::starting::Starting;
-use crate::peer::{Membership, Network, times};
+use crate::peer::{Membership, Network};
 use crate::process::allocator;
 use crate::process::descriptors;
 use crate::process::failure::Failure;
@@ -106,7 +106,6 @@ pub(crate) fn run(config: &Config, told: &Told, info: &ProcessInfo) -> Result<En
     allocator::refuse_huge_pages();
     allocator::keep_giving_back().map_err(Failure::Process)?;
     descriptors::raise_limit();
-    times::configure(config.raft.timeouts);
     let manager = &ServiceManager::find().map_err(Failure::Process)?;
     let began = Instant::now();
     let runtime = Workers::start().map_err(Failure::Process)?;

@@ -80,6 +80,13 @@ impl Told {
         Ok(told)
     }
 
+    /// Takes signals from the returned sender instead of the system, for a member that shares its process.
+    #[cfg(any(test, fuzzing))]
+    pub(crate) fn by_channel() -> (watch::Sender<Option<c_int>>, Self) {
+        let (sender, by) = watch::channel(None);
+        (sender, Self { by, is_living: Arc::default() })
+    }
+
     /// A member lives from now on.
     pub(crate) fn living(&self) -> Living<'_> {
         self.is_living.store(true, Ordering::SeqCst);

@@ -1,0 +1,11 @@
+//! Any bytes as an unauthenticated HTTP, gateway or gRPC request to a running member.
+#![no_main]
+
+use std::sync::LazyLock;
+
+use detcd_server::fuzz_requests::Members;
+use libfuzzer_sys::fuzz_target;
+
+static MEMBERS: LazyLock<Members> = LazyLock::new(Members::start);
+
+fuzz_target!(|input: &[u8]| MEMBERS.fuzz(input));
