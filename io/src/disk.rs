@@ -29,8 +29,8 @@ use std::path::{Path, PathBuf};
 use crate::fault::Fault;
 
 pub use memory::{MemoryDisk, MemoryFile};
-pub(crate) use real::allocate;
 pub use real::{RealDisk, RealFile};
+pub(crate) use real::{allocate, free_bytes};
 
 /// How a file is opened.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]

@@ -173,6 +173,11 @@ impl File for RealFile {
     }
 }
 
+/// Upper bound on the space that can be allocated on a file's file system, if that is known.
+pub(crate) fn free_bytes(file: &fs::File) -> Option<u64> {
+    system::free_bytes(file)
+}
+
 /// Extends a file to at least this length and allocates its blocks, where the file system can. A failure leaves the
 /// length as it was.
 pub(crate) fn allocate(file: &fs::File, size_bytes: u64) -> io::Result<()> {
@@ -185,7 +190,7 @@ pub(crate) fn allocate(file: &fs::File, size_bytes: u64) -> io::Result<()> {
     }
     // A doomed attempt would take all free blocks for a moment, and make other writes fail.
     let missing = size_bytes.saturating_sub(before.len());
-    if CHECKED_BYTES_MIN <= missing && system::free_bytes(file).is_some_and(|free| free < missing) {
+    if CHECKED_BYTES_MIN <= missing && free_bytes(file).is_some_and(|free| free < missing) {
         return Err(nix::errno::Errno::ENOSPC.into());
     }
     match system::allocate(file, start..size_bytes) {

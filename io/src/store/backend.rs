@@ -100,9 +100,15 @@ pub trait Backend: Clone + Send + Sync + 'static {
         async { Ok(true) }
     }
 
-    /// Returns the reserve to the file system, so that a defragmentation can use it. Not concurrently with a commit.
-    fn release_reserve(&self) -> impl Future<Output = Result<(), Fault>> + Send {
-        async { Ok(()) }
+    /// Preallocates the part of the reserve that is never released. Returns false if the disk is too full for it.
+    fn fill_minimum_reserve(&self) -> impl Future<Output = Result<bool, Fault>> + Send {
+        async { Ok(true) }
+    }
+
+    /// Returns the rest of the reserve to the file system if a copy of the store fits with it and not without it.
+    /// Returns whether it did. Must not run concurrently with a commit.
+    fn release_reserve(&self) -> impl Future<Output = Result<bool, Fault>> + Send {
+        async { Ok(false) }
     }
 
     /// The size after the last commit.

@@ -131,7 +131,11 @@ impl Backend for Lmdb {
         self.generation().fill_reserve()
     }
 
-    async fn release_reserve(&self) -> Result<(), Fault> {
+    async fn fill_minimum_reserve(&self) -> Result<bool, Fault> {
+        self.generation().fill_minimum_reserve()
+    }
+
+    async fn release_reserve(&self) -> Result<bool, Fault> {
         self.generation().release_reserve()
     }
 

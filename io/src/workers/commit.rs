@@ -55,7 +55,7 @@ pub enum Completion {
     },
     /// The disk space left for the store has changed. `Exhausted` means that a batch waits and is retried.
     Space(DiskSpace),
-    /// A defragmentation has taken, or returned, the store's reserve.
+    /// A defragmentation has begun, and may use the store's reserve, or has ended.
     ReserveLent(bool),
     /// The store lies in another file now.
     Defragmented {
@@ -114,8 +114,8 @@ struct StoreSpace {
     stalled: Option<Arc<Batch>>,
     /// When to retry, while space is short.
     retry_at: Option<Instant>,
-    /// Whether a defragmentation uses the reserve.
-    is_lent: bool,
+    /// While a defragmentation runs, whether it uses the reserve.
+    is_lent: Option<bool>,
     /// Whether the last .snap file found no space. Only the first failure in a row is logged.
     has_snap_failed: bool,
 }
@@ -176,15 +176,12 @@ impl<B: Backend, D: Disk> Committer<B, D> {
 
     /// Refills the store's reserve and reports changes of the space left. A closed queue ends `run` at its next step.
     async fn check_space(&mut self) -> Result<(), Fault> {
-        if self.space.is_lent && !self.defragmenter.needs_space() {
-            self.space.is_lent = false;
+        if !self.defragmenter.needs_space() && self.space.is_lent.take().is_some() {
             let _ = self.done.send(Completion::ReserveLent(false)).await;
         }
         let space = if self.space.stalled.is_some() {
             DiskSpace::Exhausted
-        } else if self.space.is_lent {
-            self.space.reported.min(DiskSpace::None)
-        } else if self.store.backend().fill_reserve().await? {
+        } else if self.space.is_lent != Some(true) && self.store.backend().fill_reserve().await? {
             DiskSpace::Enough
         } else {
             DiskSpace::None
@@ -211,10 +208,9 @@ impl<B: Backend, D: Disk> Committer<B, D> {
     }
 
     async fn defragment(&mut self) -> Result<Option<Completion>, Fault> {
-        if self.defragmenter.needs_space() && !self.space.is_lent {
-            self.space.is_lent = true;
+        if self.defragmenter.needs_space() && self.space.is_lent.is_none() {
             let _ = self.done.send(Completion::ReserveLent(true)).await;
-            self.store.backend().release_reserve().await?;
+            self.space.is_lent = Some(self.store.backend().release_reserve().await?);
         }
         let size = self.defragmenter.advance(self.store.backend(), &self.stats).await?;
         Ok(size.map(|size| Completion::Defragmented { size }))

@@ -103,7 +103,17 @@ impl<B: Backend> Defragmenter<B> {
                 Ok(None)
             }
             Ok(CopyProgress::Equal) => {
-                store.replace(under_way.copying.into_copy()).await?;
+                let copy = under_way.copying.into_copy();
+                // Without a reserve the new file could not even be compacted.
+                let cause = match copy.fill_minimum_reserve().await {
+                    Ok(has_reserve) => (!has_reserve).then(|| "no space left on device".to_owned()),
+                    Err(fault) => Some(fault.to_string()),
+                };
+                if let Some(cause) = cause {
+                    store.discard(copy).await;
+                    return answer_failed(under_way.asks, Failed::Copy(cause)).map(|()| None);
+                }
+                store.replace(copy).await?;
                 self.release_due = Some(Instant::now());
                 let size = store.size().await?;
                 stats.defragment.observe(under_way.began.elapsed());

@@ -30,6 +30,8 @@ const RESERVE_BYTES: u64 = 4 << 20;
 const HEADROOM_BYTES_MIN: u64 = 64 << 20;
 /// Large stores keep this fraction of their size instead: a compaction step rewrites more branch pages there.
 const HEADROOM_DIVISOR: u64 = 32;
+/// The part of the headroom that a defragmentation leaves in place: another program may take what is released.
+const HEADROOM_BYTES_KEPT: u64 = 16 << 20;
 /// Pages from a root to a leaf, at the most, and what changing them frees and takes besides.
 const PATH_PAGES: u64 = 8;
 /// Bytes of a row besides its key and value.
@@ -165,10 +167,27 @@ impl Generation {
         Ok(true)
     }
 
-    pub(super) fn release_reserve(&self) -> Result<(), Fault> {
-        let (path, used) = (self.directory.join("data.mdb"), self.used_bytes());
+    pub(super) fn fill_minimum_reserve(&self) -> Result<bool, Fault> {
+        let allocated = disk::allocate(&self.file, self.used_bytes() + HEADROOM_BYTES_KEPT);
+        match allocated.map_err(Fault::disk("grow", &self.directory.join("data.mdb"))) {
+            Err(fault) if fault.is_no_room() => Ok(false),
+            allocated => allocated.map(|()| true),
+        }
+    }
+
+    pub(super) fn release_reserve(&self) -> Result<bool, Fault> {
+        let (path, kept) = (self.directory.join("data.mdb"), self.used_bytes() + HEADROOM_BYTES_KEPT);
+        let releasable = self.file.metadata().map_err(Fault::disk("stat", &path))?.len().saturating_sub(kept);
+        // A copy has no free space within its pages, so it may be much smaller than what is in use here.
+        let in_use = self.size()?.in_use;
+        let (least, most) = (in_use / 4 + HEADROOM_BYTES_KEPT, in_use + HEADROOM_BYTES_KEPT + 2 * RESERVE_BYTES);
+        let helps = disk::free_bytes(&self.file).is_some_and(|free| free < most && least <= free + releasable);
+        if !helps || releasable == 0 {
+            return Ok(false);
+        }
         self.reserved.store(0, Ordering::Relaxed);
-        self.file.set_len(used).map_err(Fault::disk("truncate", &path))
+        self.file.set_len(kept).map_err(Fault::disk("truncate", &path))?;
+        Ok(true)
     }
 
     /// Allocates `bytes` for a transaction before LMDB writes any of it. LMDB reports a write that a full disk cut
