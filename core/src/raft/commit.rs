@@ -92,6 +92,10 @@ impl Raft {
         if self.applied < self.applying || self.hand_over_snapshot(effects) || ready <= self.applying {
             return;
         }
+        if self.applying < self.log.resident_base().index {
+            // The entries are evicted, and `Raft::reload` hands them over.
+            return;
+        }
         let limits = &self.config.limits;
         let entries = self.log.slice(self.applying, ready, limits.apply_entries_max as usize, limits.apply_bytes_max);
         self.applying = self.applying.plus(entries.len() as u64);

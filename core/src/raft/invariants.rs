@@ -38,11 +38,12 @@ impl Raft {
     }
 
     fn verify_log(&self) {
-        let mut before = self.log.base();
+        let mut before = self.log.resident_base();
         for entry in self.log.entries() {
             assert_eq!(entry.index, before.index.next());
             assert!(before.term <= entry.term);
             before = entry.mark();
         }
+        assert_eq!(self.log.resident_bytes(), self.log.resident_bytes_after(self.log.base().index));
     }
 }

@@ -2,28 +2,94 @@
 //!
 //! Invariant: indexes follow each other and terms never go back, from the base on. That is why a place is found by
 //! subtraction and a term by bisection. What of it is on disk is not known here; see [`durable`](super::durable).
+//!
+//! A host may evict the oldest entries ([`Raft::evict`](super::Raft::evict)). They remain part of the log and keep their
+//! terms, but only the *resident* entries after them can be read.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 
 use super::entry::{ContiguousEntries, Entry, EntryKind, LogPosition};
+use super::evicted::EvictedEntries;
 use crate::ids::{Index, Term};
+
+/// Memory per resident entry besides its payload: the `Entry`, the payload's reference count and allocator overhead.
+const RESIDENT_OVERHEAD_BYTES: u64 = 128;
 
 /// Entries after a base.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct Log {
     base: LogPosition,
+    evicted: EvictedEntries,
+    /// The resident entries, which follow the evicted ones.
     entries: VecDeque<Entry>,
+    resident_bytes: u64,
+    /// The sizes of the newest evicted entries, back to the commit index: a leader limits its uncommitted bytes.
+    evicted_sizes: VecDeque<u32>,
 }
 
 impl Log {
     /// The log that consists of this run.
     #[must_use]
     pub fn new(run: ContiguousEntries) -> Self {
-        Self { base: run.after(), entries: run.into_entries().into() }
+        Self::with_evicted(run.after(), EvictedEntries::default(), run)
     }
 
-    /// The place before the oldest entry in memory.
+    pub(super) fn with_evicted(base: LogPosition, evicted: EvictedEntries, resident: ContiguousEntries) -> Self {
+        assert_eq!(evicted.last().unwrap_or(base), resident.after());
+        let resident_bytes = resident.entries().iter().map(Self::memory_of).sum();
+        Self { base, evicted, entries: resident.into_entries().into(), resident_bytes, evicted_sizes: VecDeque::new() }
+    }
+
+    /// The memory that a resident entry is accounted with, in bytes.
+    #[must_use]
+    pub const fn memory_of(entry: &Entry) -> u64 {
+        entry.payload.len() as u64 + RESIDENT_OVERHEAD_BYTES
+    }
+
+    /// The memory of all resident entries.
+    #[must_use]
+    pub const fn resident_bytes(&self) -> u64 {
+        self.resident_bytes
+    }
+
+    /// The position before the oldest resident entry. Equal to the base unless entries are evicted.
+    #[must_use]
+    pub fn resident_base(&self) -> LogPosition {
+        self.evicted.last().unwrap_or(self.base)
+    }
+
+    pub(super) const fn evicted(&self) -> &EvictedEntries {
+        &self.evicted
+    }
+
+    pub(super) fn resident_bytes_after(&self, after: Index) -> u64 {
+        self.entries.range(self.offset(after)..).map(Self::memory_of).sum()
+    }
+
+    /// Evicts the oldest entries, none after `upto`, until at most `bytes_max` are resident.
+    pub(super) fn evict(&mut self, upto: Index, bytes_max: u64, commit: Index) {
+        while bytes_max < self.resident_bytes && self.resident_base().index < upto {
+            let entry = self.entries.pop_front().expect("resident bytes belong to entries");
+            self.resident_bytes -= Self::memory_of(&entry);
+            self.evicted.push(&entry);
+            self.evicted_sizes.push_back(u32::try_from(entry.size()).unwrap_or(u32::MAX));
+        }
+        let uncommitted = usize::try_from(self.resident_base().index.distance_from(commit)).unwrap_or(usize::MAX);
+        self.evicted_sizes.drain(..self.evicted_sizes.len().saturating_sub(uncommitted));
+    }
+
+    /// The number of resident entries up to `index`.
+    fn offset(&self, index: Index) -> usize {
+        let count = index.0.saturating_sub(self.resident_base().index.0);
+        usize::try_from(count).expect("entries in memory can be counted")
+    }
+
+    fn remove_resident(&mut self, offsets: impl core::ops::RangeBounds<usize>) {
+        self.resident_bytes -= self.entries.drain(offsets).map(|entry| Self::memory_of(&entry)).sum::<u64>();
+    }
+
+    /// The position before the oldest entry, resident or evicted.
     #[must_use]
     pub const fn base(&self) -> LogPosition {
         self.base
@@ -32,32 +98,35 @@ impl Log {
     /// The place of the newest entry.
     #[must_use]
     pub fn last(&self) -> LogPosition {
-        self.entries.back().map_or(self.base, Entry::mark)
+        self.entries.back().map_or_else(|| self.resident_base(), Entry::mark)
     }
 
     /// The term at a place, if the log still or already has it.
     #[must_use]
     pub fn term_at(&self, index: Index) -> Option<Term> {
-        if index == self.base.index {
-            return Some(self.base.term);
+        if index <= self.base.index {
+            return (index == self.base.index).then_some(self.base.term);
         }
-        self.entry(index).map(|entry| entry.term)
+        self.entry(index).map(|entry| entry.term).or_else(|| Some(self.evicted.range_from(index)?.term))
     }
 
     /// The entry at a place, if it is in memory.
     #[must_use]
     pub fn entry(&self, index: Index) -> Option<&Entry> {
-        let offset = index.0.checked_sub(self.base.index.0)?.checked_sub(1)?;
-        self.entries.get(usize::try_from(offset).ok()?)
+        match index.0.checked_sub(self.resident_base().index.0 + 1) {
+            Some(offset) => self.entries.get(usize::try_from(offset).ok()?),
+            None => self.evicted.change(index),
+        }
     }
 
     /// The entries after `after` and up to `upto`: at most `entries_max`, and as many as fit in `bytes_max` but at least one.
+    /// They must be resident.
     #[must_use]
     pub fn slice(&self, after: Index, upto: Index, entries_max: usize, bytes_max: u64) -> Vec<Entry> {
-        assert!(self.base.index <= after);
+        assert!(self.resident_base().index <= after);
         assert!(upto <= self.last().index);
-        let start = offset(self.base.index, after);
-        let end = offset(self.base.index, upto).min(start.saturating_add(entries_max));
+        let start = self.offset(after);
+        let end = self.offset(upto).min(start.saturating_add(entries_max));
         if end <= start {
             return Vec::new();
         }
@@ -73,28 +142,37 @@ impl Log {
         self.entries.range(start..start + fits).cloned().collect()
     }
 
-    /// The bytes of the entries after `after` and up to `upto`.
+    /// The bytes of the entries after `after` and up to `upto`. Evicted entries count only if they were uncommitted when
+    /// this log evicted them.
     #[must_use]
     pub fn bytes(&self, after: Index, upto: Index) -> u64 {
         assert!(self.base.index <= after && after <= upto);
-        self.entries.range(offset(self.base.index, after)..offset(self.base.index, upto)).map(Entry::size).sum()
+        let resident: u64 = self.entries.range(self.offset(after)..self.offset(upto)).map(Entry::size).sum();
+        let position = |index| {
+            let newer = usize::try_from(self.resident_base().index.distance_from(index)).unwrap_or(usize::MAX);
+            self.evicted_sizes.len().saturating_sub(newer)
+        };
+        resident + self.evicted_sizes.range(position(after)..position(upto)).copied().map(u64::from).sum::<u64>()
     }
 
     /// Whether a change of the membership stands after `after`, up to `upto`.
     #[must_use]
     pub fn has_change(&self, after: Index, upto: Index) -> bool {
-        let (start, end) = (offset(self.base.index, after), offset(self.base.index, upto));
-        start < end && self.entries.range(start..end).any(|entry| entry.kind != EntryKind::Normal)
+        let (start, end) = (self.offset(after), self.offset(upto));
+        self.evicted.changes().any(|change| after < change.index && change.index <= upto)
+            || start < end && self.entries.range(start..end).any(|entry| entry.kind != EntryKind::Normal)
     }
 
     /// The newest place at or before `index` whose term is at most `term`: where two logs may still agree, seen from one
     /// of them. Terms never go back, so bisection finds it. `None` if that place is before the base.
     #[must_use]
     pub fn newest_within(&self, index: Index, term: Term) -> Option<LogPosition> {
-        let limit = index.min(self.last().index).0.checked_sub(self.base.index.0)?;
-        let older = self.entries.partition_point(|entry| entry.term <= term) as u64;
-        let found = self.base.index.plus(older.min(limit));
-        let found = LogPosition::new(found, self.term_at(found).expect("a place between base and last has a term"));
+        let newest = match self.entries.partition_point(|entry| entry.term <= term) {
+            0 => self.evicted.newest_of(term).unwrap_or(self.base.index),
+            older => self.entries[older - 1].index,
+        };
+        let found = newest.min(index);
+        let found = LogPosition::new(found, self.term_at(found)?);
         (found.term <= term).then_some(found)
     }
 
@@ -102,6 +180,7 @@ impl Log {
     pub fn push(&mut self, entry: Entry) {
         assert_eq!(entry.index, self.last().index.next());
         assert!(self.last().term <= entry.term);
+        self.resident_bytes += Self::memory_of(&entry);
         self.entries.push_back(entry);
     }
 
@@ -109,29 +188,35 @@ impl Log {
     pub fn truncate(&mut self, keep: Index) {
         assert!(self.base.index <= keep);
         assert!(keep <= self.last().index);
-        self.entries.truncate(offset(self.base.index, keep));
+        self.remove_resident(self.offset(keep)..);
+        if keep < self.resident_base().index {
+            self.evicted.truncate(self.base.index, keep);
+            self.evicted_sizes.clear();
+        }
     }
 
     /// Forgets everything up to `upto`, which becomes the base.
     pub fn trim(&mut self, upto: Index) {
         let term = self.term_at(upto).expect("only what the log has can be trimmed");
-        self.entries.drain(..offset(self.base.index, upto));
+        if self.resident_base().index <= upto {
+            self.evicted_sizes.clear();
+        }
+        self.remove_resident(..self.offset(upto));
+        self.evicted.trim(upto);
         self.base = LogPosition::new(upto, term);
     }
 
     /// Forgets everything: the log begins at `base`, which it did not have.
     pub fn replace(&mut self, base: LogPosition) {
         assert_ne!(self.term_at(base.index), Some(base.term));
-        self.entries.clear();
+        self.remove_resident(..);
+        self.evicted = EvictedEntries::default();
+        self.evicted_sizes.clear();
         self.base = base;
     }
 
-    /// All entries in memory, oldest first.
+    /// All resident entries, oldest first.
     pub fn entries(&self) -> impl DoubleEndedIterator<Item = &Entry> + ExactSizeIterator {
         self.entries.iter()
     }
-}
-
-fn offset(base: Index, index: Index) -> usize {
-    usize::try_from(index.distance_from(base)).expect("entries in memory can be counted")
 }

@@ -18,7 +18,7 @@
 //! entries reach the state machine when they are committed and on the local disk.
 //!
 //! Reading order: [`entry`], [`message`], [`input`], [`effect`] (the words); [`role`], `elect` and [`transfer`] (who leads);
-//! `replicate` and [`progress`] (the leader's side), `follow` (the other side), [`snapshot`] and [`coalesce()`] (both); [`log`] and [`durable`] (what is kept);
+//! `replicate` and [`progress`] (the leader's side), `follow` (the other side), [`snapshot`] and [`coalesce()`] (both); [`log`], [`evicted`], `reload` and [`durable`] (what is kept);
 //! `commit` and [`quorum`] (when it counts); [`configuration`] and `conf_change` (who counts); [`read`] and `forward` (clients of any member); `invariants` (what always holds).
 
 mod coalesce;
@@ -30,6 +30,7 @@ pub mod durable;
 pub mod effect;
 mod elect;
 pub mod entry;
+pub mod evicted;
 mod follow;
 mod forward;
 mod halted;
@@ -41,6 +42,7 @@ pub mod progress;
 pub mod quorum;
 pub mod read;
 mod receive;
+mod reload;
 mod replicate;
 pub mod restored;
 pub mod role;
@@ -54,6 +56,7 @@ pub use config::{Config, Delay, Limits, Ticks};
 pub use configuration::{Change, Configuration};
 pub use effect::{Effect, Effects, Ignored, LogLost, Received, Refusal, Sync, Write};
 pub use entry::{Entry, EntryKind, HardState, LogPosition};
+pub use evicted::{EntryRange, EvictedEntries};
 pub use input::{Input, Timer};
 pub use message::{Cause, Message, Proposal};
 pub use restored::{Malformed, Restored};
@@ -105,15 +108,25 @@ const _: () = {
 impl Raft {
     /// A member that goes on where its disk says it stopped. [`Raft::start`] sets it going.
     pub fn restore(config: Config, restored: Restored) -> Result<Self, Malformed> {
+        Self::restore_with_evicted(config, restored, EvictedEntries::default())
+    }
+
+    /// Like [`Raft::restore`], for a log whose oldest entries stay on disk: `evicted` lies between `restored.base` and
+    /// `restored.entries`. The host must read them back on request, as after [`Raft::evict`].
+    pub fn restore_with_evicted(
+        config: Config,
+        restored: Restored,
+        evicted: EvictedEntries,
+    ) -> Result<Self, Malformed> {
         assert!(config.heartbeat.max < config.election.min, "a leader must speak before patience ends");
         let found = restored.hard_state;
-        let (hard_state, restored, run) = restored.parse(config.id)?;
-        let durable = DurableState::new(found, run.last().index);
+        let (hard_state, restored, log) = restored.parse(config.id, evicted)?;
+        let durable = DurableState::new(found, log.last().index);
         Ok(Self {
             config,
             configuration: restored.configuration,
             hard_state,
-            log: Log::new(run),
+            log,
             durable,
             role: Role::Follower(Follower::default()),
             applied: restored.applied,

@@ -3,6 +3,8 @@
 //! Appends leave while the leader's own disk is still writing. An acknowledgement is believed only within the leader's
 //! own log, and whatever is lost is found again by the heartbeat's answer.
 
+use alloc::vec::Vec;
+
 use bytes::Bytes;
 
 use super::config::Limits;
@@ -11,7 +13,7 @@ use super::entry::{Entry, EntryKind, LogPosition};
 use super::input::Timer;
 use super::log::Log;
 use super::message::{Message, Proposal};
-use super::progress::{Progress, ProgressState};
+use super::progress::{ProbeState, Progress, ProgressState};
 use super::role::{Leader, Role};
 use super::{Raft, quorum};
 use crate::ids::{Index, MemberId, Term};
@@ -223,8 +225,18 @@ pub(super) fn append_to(
         });
         return false;
     };
-    let last = if progress.is_full(view.limits) { previous } else { view.log.last().index };
-    let entries = view.log.slice(previous, last, usize::MAX, view.limits.append_bytes_max);
+    let entries = if view.log.resident_base().index <= previous {
+        let last = if progress.is_full(view.limits) { previous } else { view.log.last().index };
+        view.log.slice(previous, last, usize::MAX, view.limits.append_bytes_max)
+    } else {
+        // The entries are evicted, and `Raft::reload` sends them. An empty probe finds the match point without a read.
+        match &mut progress.flow {
+            ProgressState::Probe(probe) if say != SendWhen::NewEntries => *probe = ProbeState::Waiting,
+            _ if say == SendWhen::Always => {}
+            _ => return false,
+        }
+        Vec::new()
+    };
     if entries.is_empty() && say == SendWhen::NewEntries {
         return false;
     }

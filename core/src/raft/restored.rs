@@ -7,6 +7,8 @@ use core::fmt;
 
 use super::configuration::Configuration;
 use super::entry::{ContiguousEntries, Entry, EntryKind, HardState, INDEX_MAX, LogPosition, NotContiguous};
+use super::evicted::EvictedEntries;
+use super::log::Log;
 use super::receive::TERM_MAX;
 use crate::ids::{Index, MemberId};
 
@@ -62,8 +64,8 @@ pub enum Malformed {
 }
 
 impl Restored {
-    /// The log's entries with the proof that they are one, once nothing contradicts anything.
-    pub(super) fn parse(self, id: MemberId) -> Result<(HardState, Self, ContiguousEntries), Malformed> {
+    /// Checks the fields against each other and builds the log, in which `evicted` precedes `entries`.
+    pub(super) fn parse(self, id: MemberId, evicted: EvictedEntries) -> Result<(HardState, Self, Log), Malformed> {
         let mut restored = self;
         if restored.configuration.contains(MemberId(0)) || id == MemberId(0) {
             return Err(Malformed::ZeroMember);
@@ -75,8 +77,10 @@ impl Restored {
         if TERM_MAX < restored.hard_state.term.max(base.term) || INDEX_MAX < base.index.max(restored.applied) {
             return Err(Malformed::OutOfRange);
         }
-        let run = ContiguousEntries::parse(base, core::mem::take(&mut restored.entries)).map_err(Malformed::Entries)?;
-        let last = run.last();
+        let entries = core::mem::take(&mut restored.entries);
+        let resident = evicted.validate(base).and_then(|after| ContiguousEntries::parse(after, entries));
+        let log = Log::with_evicted(base, evicted, resident.map_err(Malformed::Entries)?);
+        let last = log.last();
         let commit = restored.hard_state.commit;
         if commit < base.index || last.index < commit {
             return Err(Malformed::CommitOutsideLog { commit, base: base.index, last: last.index });
@@ -98,16 +102,17 @@ impl Restored {
             now = HardState { term: last.term, vote: None, commit };
         }
         // What the store has applied was committed, even where the commit index on disk lags.
-        now.commit = commit.max(applied.min(last.index)).max(settled(&run));
-        Ok((now, restored, run))
+        now.commit = commit.max(applied.min(last.index)).max(settled(&log));
+        Ok((now, restored, log))
     }
 }
 
 /// The newest change of the membership behind which there is another one. A leader appends a change only when all earlier
 /// ones are applied, so they are committed, even if the write that said so was torn behind its entries. Not to know that
 /// would let this member campaign two changes late, with a majority that may share nobody with another one.
-fn settled(run: &ContiguousEntries) -> Index {
-    let mut changes = run.entries().iter().rev().filter(|entry| entry.kind != EntryKind::Normal);
+fn settled(log: &Log) -> Index {
+    let mut changes =
+        log.evicted().changes().chain(log.entries()).rev().filter(|entry| entry.kind != EntryKind::Normal);
     changes.nth(1).map_or(Index::ZERO, |entry| entry.index)
 }
 
