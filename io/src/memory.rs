@@ -185,6 +185,16 @@ impl Charge {
         }
     }
 
+    /// Sets the charge to `bytes` even if they exceed the share, for an owner that enforces a limit of its own.
+    pub fn set(&mut self, bytes: usize) {
+        if bytes <= self.bytes {
+            return self.shrink_to(bytes);
+        }
+        let more = bytes - self.bytes;
+        self.account.note_peak(self.account.used.fetch_add(more, SeqCst) + more);
+        self.bytes = bytes;
+    }
+
     /// Releases all but `bytes`.
     pub fn shrink_to(&mut self, bytes: usize) {
         if self.bytes <= bytes {

@@ -199,7 +199,7 @@ fn snapshot_workers<D: Disk, B: Backend>(
     let (copier, copies) =
         copier(store.backend().clone(), disk.clone(), &places.snap(), config.store.copy_chunk, gauges);
     let line = (installs, carried.clone());
-    let installer = Installer::new(store, disk, places.clone(), line);
+    let installer = Installer::new(store, disk, places.clone(), line, handle.memory().clone());
     let snapshot_sender = SnapshotSender::new(handle.clone(), copies.clone(), wanted, carried);
     (SnapshotWorkers { copier, installer, snapshot_sender }, copies)
 }

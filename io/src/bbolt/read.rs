@@ -29,6 +29,7 @@ pub struct Reader<F> {
     file: F,
     path: PathBuf,
     meta: Meta,
+    run_bytes_max: u64,
 }
 
 /// Where a bucket's tree begins.
@@ -85,7 +86,7 @@ impl<F: File> Reader<F> {
             let cause = "no valid meta page: not a bbolt database, or both metas are damaged".to_owned();
             return Err(Fault::Corrupt { file: path, offset: 0, cause });
         };
-        let reader = Self { file, path, meta };
+        let reader = Self { file, path, meta, run_bytes_max: RUN_BYTES_MAX };
         let size = reader.file.size().await.map_err(Fault::disk("read", &reader.path))?;
         let used = meta.high_water.checked_mul(u64::from(meta.page_bytes));
         if used.is_none_or(|used| size < used) {
@@ -114,6 +115,12 @@ impl<F: File> Reader<F> {
             }
         }
         Ok(newest)
+    }
+
+    /// Lowers the limit on a page with its overflow, which is read into memory whole.
+    #[must_use]
+    pub fn limit_pages(self, bytes_max: u64) -> Self {
+        Self { run_bytes_max: self.run_bytes_max.min(bytes_max), ..self }
     }
 
     /// The meta in force.
@@ -194,6 +201,9 @@ impl<F: File> Reader<F> {
         let pages = u64::from(header.overflow) + 1;
         if self.meta.high_water - pgid < pages || RUN_BYTES_MAX < pages * page_bytes {
             return Err(self.corrupt(offset, format!("page {pgid} is longer than the file")));
+        }
+        if self.run_bytes_max < pages * page_bytes {
+            return Err(self.corrupt(offset, format!("page {pgid} is longer than {} bytes", self.run_bytes_max)));
         }
         let len = usize::try_from(pages * page_bytes).map_err(|_| self.corrupt(offset, "too long a page"))?;
         let page = self.read(window, offset, len).await?;

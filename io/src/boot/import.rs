@@ -21,6 +21,7 @@ use super::inspect::{MARKER, MemberPaths};
 use super::plan::Import;
 use crate::disk::{Access, Disk, File as _, Lock, exists, read_all, write_whole};
 use crate::fault::Fault;
+use crate::memory::Charge;
 use crate::store::Store;
 use crate::store::backend::{Backend, Committed, RawRow, Slice, Visit};
 use crate::store::buckets::Bucket;
@@ -31,6 +32,8 @@ use crate::wal;
 const CHUNK_ROWS_MAX: usize = 10_000;
 /// Bytes after which a transaction ends.
 const CHUNK_BYTES_MAX: usize = 8 << 20;
+/// A page of a file that a leader sent. bbolt does not split a leaf of up to four rows, each as large as a row can be.
+const RECEIVED_PAGE_BYTES_MAX: u64 = 4 * crate::store::row_stream::FRAME_BYTES_MAX as u64;
 /// A marker is one line.
 const MARKER_BYTES_MAX: u64 = 4096;
 
@@ -103,7 +106,7 @@ where
     disk.create_dir_all(&staged).await.map_err(Fault::disk("create", &staged))?;
     sync(disk, &start.places.member()).await?;
     let backend = open(staged.clone()).await?;
-    let copied = copy(source, &backend, &staged).await?;
+    let copied = copy(source, &backend, &staged, drop).await?;
     let arrived = digest_of(&backend)?;
     if arrived != copied {
         let cause = format!("the import does not hold what was read: {arrived:?} instead of {copied:?}");
@@ -119,11 +122,12 @@ where
     Ok(Imported { digest: copied, keys: store.live_keys(), revision: current, applied })
 }
 
-/// All rows, in bounded transactions.
+/// All rows, in bounded transactions. `on_buffered` gets the bytes of the rows that wait for theirs.
 async fn copy<F: crate::disk::File, B: Backend>(
     source: &Source<F>,
     backend: &B,
     staged: &Path,
+    mut on_buffered: impl FnMut(usize),
 ) -> Result<Digest, Fault> {
     let (mut digest, mut chunk, mut bytes) = (Digesting::new(), Vec::new(), 0);
     for bucket in Bucket::ALL {
@@ -131,6 +135,7 @@ async fn copy<F: crate::disk::File, B: Backend>(
         while let Some((key, value)) = rows.next().await? {
             digest.add(bucket, &key, &value);
             bytes += key.len() + value.len();
+            on_buffered(bytes);
             chunk.push(RawRow { bucket, key, value: Some(value) });
             if chunk.len() == CHUNK_ROWS_MAX || bytes >= CHUNK_BYTES_MAX {
                 load(backend, &chunk, staged).await?;
@@ -172,13 +177,14 @@ pub(crate) async fn receive<D: Disk, B: Backend>(
     store: &B,
     rules: LeaseSettings,
     snapshot: &Snapshot,
+    mut charge: Charge,
 ) -> Result<Store<B>, Fault> {
-    let source = Source::open(disk, path.to_owned()).await?;
+    let source = Source::open_within(disk, path.to_owned(), RECEIVED_PAGE_BYTES_MAX).await?;
     // A file tells where it stands at once, so a wrong one is not copied first.
     if let Some(cause) = source.applied().differs_from(snapshot.mark) {
         return Err(source.unfit(cause));
     }
-    let copied = copy(&source, store, path).await?;
+    let copied = copy(&source, store, path, move |bytes| charge.set(bytes)).await?;
     if digest_of(store)? != copied {
         return Err(source.unfit("what was copied is not what was read".to_owned()));
     }

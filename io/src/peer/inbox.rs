@@ -1,42 +1,64 @@
 //! What has arrived and waits for the driver: bounded in messages and in bytes, so that members which say much wait at their sockets.
+//!
+//! While the Raft log has no room, appends and proposals are deferred in their order and keep their bytes, which slows
+//! their connections down. Heartbeats, votes and acknowledgements pass them.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use detcd_core::raft::Message;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError, mpsc};
 
-use super::{Incoming, limits};
+use super::Incoming;
+use super::limits::{self, ByteLimits};
+use crate::memory::{Charge, Consumer, MemoryBudget};
+
+/// Messages without entries up to this size are bounded by their number alone, so they never wait behind entries.
+const CONTROL_BYTES_MAX: usize = 256;
 
 /// The network's end. Clones share it.
 #[derive(Clone, Debug)]
 pub struct Inbox {
     sender: mpsc::Sender<Held>,
     bytes: Arc<Semaphore>,
+    bytes_max: usize,
+    memory: MemoryBudget,
 }
 
 /// The driver's end.
 #[derive(Debug)]
 pub struct InboxReceiver {
     receiver: mpsc::Receiver<Held>,
+    admits_entries: bool,
+    deferred: VecDeque<Held>,
 }
 
 /// Something that arrived, and the bytes that it holds until it is taken.
 #[derive(Debug)]
 struct Held {
     incoming: Incoming,
-    _bytes: Option<OwnedSemaphorePermit>,
+    _bytes: Option<(OwnedSemaphorePermit, Charge)>,
 }
 
 /// Nobody takes anything any more.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Closed;
 
-/// Makes both ends.
+/// Makes both ends, with a default memory budget of their own.
 #[must_use]
 pub fn inbox() -> (Inbox, InboxReceiver) {
+    inbox_within(MemoryBudget::default())
+}
+
+/// Makes both ends, charged to the peers' share of `memory`.
+#[must_use]
+pub fn inbox_within(memory: MemoryBudget) -> (Inbox, InboxReceiver) {
     let (sender, receiver) = mpsc::channel(limits::ARRIVALS_MAX);
-    (Inbox { sender, bytes: Arc::new(Semaphore::new(limits::ARRIVED_BYTES_MAX)) }, InboxReceiver { receiver })
+    let bytes_max = ByteLimits::of(&memory).inbox;
+    let inbox = Inbox { sender, bytes: Arc::new(Semaphore::new(bytes_max)), bytes_max, memory };
+    (inbox, InboxReceiver { receiver, admits_entries: true, deferred: VecDeque::new() })
 }
 
 impl Inbox {
@@ -44,25 +66,46 @@ impl Inbox {
     ///
     /// # Errors
     /// The driver is gone.
-    pub async fn deliver(&self, incoming: Incoming) -> Result<(), Closed> {
-        let bytes = match permits(&incoming) {
-            0 => None,
-            permits => Some(Arc::clone(&self.bytes).acquire_many_owned(permits).await.map_err(|_| Closed)?),
+    pub async fn deliver(&self, mut incoming: Incoming) -> Result<(), Closed> {
+        let bytes = match self.charge(&mut incoming) {
+            None => None,
+            Some((permits, charge)) => {
+                Some((Arc::clone(&self.bytes).acquire_many_owned(permits).await.map_err(|_| Closed)?, charge))
+            }
         };
         self.sender.send(Held { incoming, _bytes: bytes }).await.map_err(|_| Closed)
     }
 
     /// The same for one who does not wait: it is lost if there is no room, which is the answer. Nobody takes what comes for a driver that is gone.
     #[must_use]
-    pub fn offer(&self, incoming: Incoming) -> bool {
-        let bytes = match permits(&incoming) {
-            0 => None,
-            permits => match Arc::clone(&self.bytes).try_acquire_many_owned(permits) {
-                Ok(bytes) => Some(bytes),
+    pub fn offer(&self, mut incoming: Incoming) -> bool {
+        let bytes = match self.charge(&mut incoming) {
+            None => None,
+            Some((permits, charge)) => match Arc::clone(&self.bytes).try_acquire_many_owned(permits) {
+                Ok(permits) => Some((permits, charge)),
                 Err(why) => return why == TryAcquireError::Closed,
             },
         };
         !matches!(self.sender.try_send(Held { incoming, _bytes: bytes }), Err(TrySendError::Full(_)))
+    }
+
+    /// Charges a message, and returns the permits that it needs: all of them if it is larger than the inbox.
+    fn charge(&self, incoming: &mut Incoming) -> Option<(u32, Charge)> {
+        let (Incoming::Message { message, .. } | Incoming::Snapshot { message, .. }) = incoming else { return None };
+        detach(message);
+        let size = message_size(message);
+        if size <= CONTROL_BYTES_MAX && !carries_entries(message) {
+            return None;
+        }
+        let mut charge = self.memory.open(Consumer::Peers);
+        charge.set(size);
+        Some((u32::try_from(size.min(self.bytes_max)).expect("the inbox holds less than 4 GiB"), charge))
+    }
+
+    /// The budget that it is charged to.
+    #[must_use]
+    pub const fn memory(&self) -> &MemoryBudget {
+        &self.memory
     }
 
     /// Whether the driver is gone.
@@ -78,14 +121,43 @@ impl Inbox {
 }
 
 impl InboxReceiver {
+    /// Sets whether appends and proposals are returned or deferred.
+    pub const fn admit_entries(&mut self, admits: bool) {
+        self.admits_entries = admits;
+    }
+
     /// The next one; `None` when nobody can send any more.
     pub async fn recv(&mut self) -> Option<Incoming> {
-        Some(self.receiver.recv().await?.incoming)
+        let mut next = self.next_deferred();
+        while next.is_none() {
+            let held = self.receiver.recv().await?;
+            next = self.pass_or_defer(held);
+        }
+        next
     }
 
     /// The next one that is there already.
     pub fn try_recv(&mut self) -> Option<Incoming> {
-        Some(self.receiver.try_recv().ok()?.incoming)
+        let mut next = self.next_deferred();
+        while next.is_none() {
+            let held = self.receiver.try_recv().ok()?;
+            next = self.pass_or_defer(held);
+        }
+        next
+    }
+
+    fn next_deferred(&mut self) -> Option<Incoming> {
+        if self.admits_entries { self.deferred.pop_front().map(|held| held.incoming) } else { None }
+    }
+
+    fn pass_or_defer(&mut self, held: Held) -> Option<Incoming> {
+        if !self.admits_entries
+            && matches!(&held.incoming, Incoming::Message { message, .. } if carries_entries(message))
+        {
+            self.deferred.push_back(held);
+            return None;
+        }
+        Some(held.incoming)
     }
 }
 
@@ -97,13 +169,22 @@ impl Drop for InboxReceiver {
     }
 }
 
-/// How many bytes of those that may wait it takes; all of them, if it is larger.
-fn permits(incoming: &Incoming) -> u32 {
-    let size = match incoming {
-        Incoming::Message { message, .. } | Incoming::Snapshot { message, .. } => message_size(message),
-        Incoming::Unreachable { .. } | Incoming::SnapshotSent { .. } | Incoming::Removed { .. } => 0,
-    };
-    u32::try_from(size.min(limits::ARRIVED_BYTES_MAX)).expect("bounded beside its name")
+/// Empty appends count too, so that they do not overtake the appends before them.
+const fn carries_entries(message: &Message) -> bool {
+    matches!(message, Message::Append { .. } | Message::Propose { .. })
+}
+
+/// Gives every byte string of a decoded message an allocation of its own. As a slice, it would keep the connection's
+/// whole read buffer allocated for as long as Raft holds it, and only its own length would be accounted.
+fn detach(message: &mut Message) {
+    let copy = |bytes: &mut Bytes| *bytes = Bytes::copy_from_slice(bytes);
+    match message {
+        Message::Append { entries, .. } => entries.iter_mut().for_each(|entry| copy(&mut entry.payload)),
+        Message::Propose { proposals } => proposals.iter_mut().for_each(|proposal| copy(&mut proposal.payload)),
+        Message::Heartbeat { context, .. } | Message::HeartbeatAnswered { context, .. } => copy(context),
+        Message::ReadIndex { token, .. } | Message::ReadIndexAnswered { token, .. } => copy(token),
+        _ => {}
+    }
 }
 
 /// About what a message costs in memory.
@@ -133,8 +214,8 @@ pub fn message_size(message: &Message) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
     use detcd_core::ids::{Index, MemberId, Term};
+    use detcd_core::raft::{EntryKind, Proposal};
 
     use super::*;
 
@@ -149,11 +230,11 @@ mod tests {
     #[tokio::test]
     async fn bytes_that_wait_are_bounded_and_come_back_when_they_are_taken() {
         let (inbox, mut arrivals) = inbox();
-        inbox.deliver(heartbeat(limits::ARRIVED_BYTES_MAX / 2)).await.unwrap();
+        inbox.deliver(heartbeat(inbox.bytes_max / 2)).await.unwrap();
         // Larger than all the room: it gets in, alone.
         let giant = tokio::spawn({
             let inbox = inbox.clone();
-            async move { inbox.deliver(heartbeat(limits::ARRIVED_BYTES_MAX + 1)).await }
+            async move { inbox.deliver(heartbeat(inbox.bytes_max + 1)).await }
         });
         tokio::task::yield_now().await;
         assert!(!giant.is_finished());
@@ -166,10 +247,10 @@ mod tests {
     #[tokio::test]
     async fn what_is_offered_without_room_is_lost() {
         let (inbox, mut arrivals) = inbox();
-        assert!(inbox.offer(heartbeat(limits::ARRIVED_BYTES_MAX / 2)));
-        assert!(!inbox.offer(heartbeat(limits::ARRIVED_BYTES_MAX / 2)), "no room for its bytes");
+        assert!(inbox.offer(heartbeat(inbox.bytes_max / 2)));
+        assert!(!inbox.offer(heartbeat(inbox.bytes_max / 2)), "no room for its bytes");
         assert!(arrivals.try_recv().is_some());
-        assert!(inbox.offer(heartbeat(limits::ARRIVED_BYTES_MAX + 1)), "alone");
+        assert!(inbox.offer(heartbeat(inbox.bytes_max + 1)), "alone");
         let unreachable = || Incoming::Unreachable { member: MemberId(2) };
         assert_eq!((0..limits::ARRIVALS_MAX).filter(|_| inbox.offer(unreachable())).count(), limits::ARRIVALS_MAX - 1);
         assert_eq!(std::iter::from_fn(|| arrivals.try_recv()).count(), limits::ARRIVALS_MAX);
@@ -177,13 +258,47 @@ mod tests {
         assert!(inbox.offer(heartbeat(1)), "nobody is there to take it");
     }
 
+    fn proposal(payload: Bytes) -> Incoming {
+        let proposals = vec![Proposal { kind: EntryKind::Normal, payload }];
+        Incoming::Message { from: MemberId(2), message: Message::Propose { proposals } }
+    }
+
+    fn payload(incoming: Option<Incoming>) -> Option<Bytes> {
+        let Incoming::Message { message: Message::Propose { proposals }, .. } = incoming? else { return None };
+        Some(proposals[0].payload.clone())
+    }
+
+    #[test]
+    fn deferred_entries_keep_their_order_and_bytes_while_heartbeats_pass() {
+        let (inbox, mut arrivals) = inbox();
+        let large = |byte| Bytes::from(vec![byte; inbox.bytes_max / 2 - 200]);
+        assert!(inbox.offer(proposal(large(1))) && inbox.offer(proposal(large(2))));
+        arrivals.admit_entries(false);
+        assert!(arrivals.try_recv().is_none());
+        assert!(!inbox.offer(proposal(vec![3; 400].into())));
+        assert!(inbox.bytes_max - 400 < inbox.memory.used(Consumer::Peers));
+        assert!((0..100).all(|_| inbox.offer(heartbeat(8))));
+        assert_eq!(std::iter::from_fn(|| arrivals.try_recv()).count(), 100);
+        arrivals.admit_entries(true);
+        assert!(payload(arrivals.try_recv()) == Some(large(1)) && payload(arrivals.try_recv()) == Some(large(2)));
+        assert_eq!(inbox.memory.used(Consumer::Peers), 0);
+    }
+
+    #[test]
+    fn a_payload_does_not_keep_its_read_buffer_allocated() {
+        let ((inbox, mut arrivals), buffer) = (inbox(), Bytes::from(vec![7; 1 << 20]));
+        assert!(inbox.offer(proposal(buffer.slice(..10))));
+        let payload = payload(arrivals.try_recv()).unwrap();
+        assert!(buffer.is_unique() && payload == buffer[..10]);
+    }
+
     #[tokio::test]
     async fn nobody_waits_for_a_driver_that_is_gone() {
         let (inbox, arrivals) = inbox();
-        inbox.deliver(heartbeat(limits::ARRIVED_BYTES_MAX)).await.unwrap();
+        inbox.deliver(heartbeat(inbox.bytes_max)).await.unwrap();
         let late = tokio::spawn({
             let inbox = inbox.clone();
-            async move { inbox.deliver(heartbeat(1)).await }
+            async move { inbox.deliver(heartbeat(1000)).await }
         });
         tokio::task::yield_now().await;
         drop(arrivals);

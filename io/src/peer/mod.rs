@@ -9,6 +9,7 @@
 //! Reading order: this file (the line), [`directory`] (who is known), [`mod@inbox`] and [`outbox`] (what waits), [`codec`] (messages to bytes and back, after a look at their
 //! size), [`stream`] and [`msgappv2`] (bytes cut into messages), [`snapshot_receiver`] (a store that arrives).
 
+pub mod body_budget;
 pub mod codec;
 pub mod directory;
 mod fast_decode;
@@ -34,7 +35,7 @@ use crate::clock::Instant;
 use crate::copier::{Format, StoreCopy};
 
 pub use directory::{Directory, PeerStatus};
-pub use inbox::{Inbox, InboxReceiver, inbox};
+pub use inbox::{Inbox, InboxReceiver, inbox, inbox_within};
 
 /// What reaches the driver from other members.
 #[derive(Debug)]

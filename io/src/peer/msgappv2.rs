@@ -149,6 +149,14 @@ impl Decoder {
         }
     }
 
+    /// The memory of the entries of a frame that has arrived in part.
+    pub(super) const fn buffered_bytes(&self) -> usize {
+        match &self.reading {
+            Reading::Entries(frame) => frame.bytes + frame.entries.len() * size_of::<Entry>(),
+            Reading::Kind | Reading::Count | Reading::Whole => 0,
+        }
+    }
+
     fn continued(&mut self, entries: Vec<Entry>, commit: u64) -> Result<Received, Malformed> {
         let Place { term, index } = self.place;
         // No overflow: an index that was read, and a frame's entries, are far below that.

@@ -8,6 +8,7 @@ use tokio::sync::Notify;
 
 use super::inbox::message_size;
 use super::limits;
+use crate::memory::{Charge, Consumer, MemoryBudget};
 
 /// The queue. Anybody fills it, and several may take from it.
 #[derive(Debug)]
@@ -16,12 +17,13 @@ pub struct Outbox {
     filled: Notify,
     messages_max: usize,
     bytes_max: usize,
+    memory: MemoryBudget,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Waiting {
     messages: VecDeque<Message>,
-    bytes: usize,
+    charge: Charge,
 }
 
 /// There was no room; this is the message.
@@ -29,16 +31,17 @@ struct Waiting {
 pub struct Full(pub Message);
 
 impl Outbox {
-    /// An empty queue with so much room.
+    /// An empty queue with so much room, charged to the peers' share of `memory`.
     #[must_use]
-    pub fn new(messages_max: usize, bytes_max: usize) -> Self {
-        Self { waiting: Mutex::default(), filled: Notify::new(), messages_max, bytes_max }
+    pub fn new(messages_max: usize, bytes_max: usize, memory: &MemoryBudget) -> Self {
+        let waiting = Mutex::new(Waiting { messages: VecDeque::new(), charge: memory.open(Consumer::Peers) });
+        Self { waiting, filled: Notify::new(), messages_max, bytes_max, memory: memory.clone() }
     }
 
     /// Adds a message.
     ///
     /// # Errors
-    /// There is no room. A message that is larger than all the room there is finds room when nothing waits.
+    /// There is no room. The last message that is admitted may exceed the limit in bytes.
     pub fn push(&self, message: Message) -> Result<(), Full> {
         // Raft says anything else again. A proposal that is lost keeps its client waiting for seconds.
         let is_proposal = matches!(message, Message::Propose { .. });
@@ -46,27 +49,30 @@ impl Outbox {
             if is_proposal { self.messages_max.max(limits::STREAM_MESSAGES_MAX) } else { self.messages_max };
         let size = message_size(&message);
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_first = waiting.messages.is_empty();
-        if !is_first && (messages_max <= waiting.messages.len() || self.bytes_max < waiting.bytes + size) {
+        let bytes = waiting.charge.bytes();
+        if messages_max <= waiting.messages.len() || self.bytes_max <= bytes {
             return Err(Full(message));
         }
         waiting.messages.push_back(message);
-        waiting.bytes += size;
+        waiting.charge.set(bytes + size);
         drop(waiting);
         self.filled.notify_one();
         Ok(())
     }
 
-    /// Takes everything that waits, oldest first. Nothing, if nothing does.
-    pub fn take(&self) -> VecDeque<Message> {
-        std::mem::take(&mut *self.waiting.lock().unwrap_or_else(PoisonError::into_inner)).messages
+    /// Takes everything that waits, oldest first. The caller holds the charge until the messages are written.
+    pub fn take(&self) -> (VecDeque<Message>, Charge) {
+        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let charge = std::mem::replace(&mut waiting.charge, self.memory.open(Consumer::Peers));
+        (std::mem::take(&mut waiting.messages), charge)
     }
 
     /// Takes the oldest message.
     pub fn pop(&self) -> Option<Message> {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         let message = waiting.messages.pop_front()?;
-        waiting.bytes -= message_size(&message);
+        let bytes = waiting.charge.bytes() - message_size(&message);
+        waiting.charge.shrink_to(bytes);
         Some(message)
     }
 
@@ -91,23 +97,25 @@ mod tests {
 
     #[test]
     fn proposals_have_more_room_than_what_is_said_again() {
-        let outbox = Outbox::new(1, usize::MAX);
+        let outbox = Outbox::new(1, usize::MAX, &MemoryBudget::default());
         let proposals = (0..).take_while(|_| outbox.push(Message::Propose { proposals: Vec::new() }).is_ok());
         assert_eq!(proposals.count(), limits::STREAM_MESSAGES_MAX);
     }
 
     #[test]
     fn what_finds_no_room_comes_back() {
-        let outbox = Outbox::new(2, 1000);
+        let memory = MemoryBudget::default();
+        let outbox = Outbox::new(2, 1000, &memory);
         assert_eq!(outbox.push(message(0)), Ok(()));
-        assert_eq!(outbox.push(message(1000)), Err(Full(message(1000))));
         assert_eq!(outbox.push(message(1)), Ok(()));
         assert_eq!(outbox.push(message(2)), Err(Full(message(2))));
-        assert_eq!(outbox.take(), [message(0), message(1)]);
-        // Alone, it is never too large; and the room is free again.
+        assert_eq!(outbox.take().0, [message(0), message(1)]);
         assert_eq!(outbox.push(message(5000)), Ok(()));
-        assert_eq!(outbox.take(), [message(5000)]);
-        assert!(outbox.take().is_empty());
+        assert_eq!(outbox.push(message(0)), Err(Full(message(0))));
+        let (messages, charge) = outbox.take();
+        assert_eq!((messages, memory.used(Consumer::Peers)), ([message(5000)].into(), message_size(&message(5000))));
+        drop(charge);
+        assert!(outbox.take().0.is_empty() && memory.used(Consumer::Peers) == 0);
         outbox.push(message(1000)).unwrap();
         assert_eq!(outbox.pop(), Some(message(1000)));
         assert_eq!(outbox.pop(), None);
@@ -117,12 +125,12 @@ mod tests {
 
     #[tokio::test]
     async fn who_waits_is_woken_once_something_is_there() {
-        let outbox = std::sync::Arc::new(Outbox::new(2, 1000));
+        let outbox = std::sync::Arc::new(Outbox::new(2, 1000, &MemoryBudget::default()));
         let taker = tokio::spawn({
             let outbox = std::sync::Arc::clone(&outbox);
             async move {
                 outbox.filled().await;
-                outbox.take().len()
+                outbox.take().0.len()
             }
         });
         tokio::task::yield_now().await;

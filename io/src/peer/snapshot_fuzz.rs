@@ -226,7 +226,13 @@ impl World {
         let (jobs, todo) = mpsc::channel(1);
         let (done, staged) = mpsc::channel(1);
         let store = ready(Store::load(self.shelf.clone(), rules())).expect("an empty store");
-        let installer = Installer::new(store, self.disk.clone(), self.places.clone(), (todo, done));
+        let installer = Installer::new(
+            store,
+            self.disk.clone(),
+            self.places.clone(),
+            (todo, done),
+            crate::memory::MemoryBudget::default(),
+        );
         let work = self.take_in(announced, (sent, plan), receiver_handle, (jobs, staged));
         alongside(work, vec![Box::pin(receiver.run()), Box::pin(installer.run())])
     }

@@ -96,7 +96,8 @@ impl Head {
     /// What came behind the message already: the first bytes of the store.
     #[must_use]
     pub fn into_rest(self) -> Bytes {
-        self.bytes.freeze()
+        // A slice would keep the whole header allocated.
+        Bytes::copy_from_slice(&self.bytes)
     }
 }
 

@@ -13,6 +13,9 @@ use super::codec::{self, Malformed, Received};
 use super::limits;
 use super::msgappv2::{self, put_sized};
 
+/// A connection releases a buffer that has held more than this, instead of reusing it.
+pub const BUFFER_BYTES_KEPT: usize = 2 << 20;
+
 /// Which of the two.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum Kind {
@@ -35,6 +38,8 @@ pub struct Encoder {
 #[derive(Clone, Debug)]
 pub struct Decoder {
     buffer: BytesMut,
+    /// The most that `buffer` has held since it was allocated.
+    peak_bytes: usize,
     /// On the stream of appends.
     appends: Option<msgappv2::Decoder>,
 }
@@ -85,12 +90,16 @@ impl Decoder {
     #[must_use]
     pub fn new(kind: Kind, remote: MemberId, local: MemberId) -> Self {
         let appends = (kind == Kind::Appends).then(|| msgappv2::Decoder::new(remote, local));
-        Self { buffer: BytesMut::new(), appends }
+        Self { buffer: BytesMut::new(), peak_bytes: 0, appends }
     }
 
     /// Takes bytes that arrived. Everything that they complete is to be read before more is fed.
     pub fn feed(&mut self, bytes: &[u8]) {
+        if BUFFER_BYTES_KEPT < self.peak_bytes && self.buffer.len() < self.peak_bytes / 2 {
+            (self.buffer, self.peak_bytes) = (BytesMut::from(&self.buffer[..]), 0);
+        }
         self.buffer.extend_from_slice(bytes);
+        self.peak_bytes = self.peak_bytes.max(self.buffer.len());
     }
 
     /// The next thing that was said, if it has arrived whole.
@@ -105,6 +114,12 @@ impl Decoder {
                 None => Ok(None),
             },
         }
+    }
+
+    /// The bytes of the message that has arrived in part.
+    #[must_use]
+    pub fn buffered_bytes(&self) -> usize {
+        self.buffer.len() + self.appends.as_ref().map_or(0, msgappv2::Decoder::buffered_bytes)
     }
 
     /// Bytes that are set aside.

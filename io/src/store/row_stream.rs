@@ -12,8 +12,8 @@ use crate::fault::Fault;
 
 /// Of a length, and of a checksum.
 const NUMBER_BYTES: usize = 4;
-/// Of a frame: as much as a page of etcd's file may have here.
-const FRAME_BYTES_MAX: usize = 1 << 30;
+/// Of a frame: a chunk, then the largest row that a Raft message of 64 MiB can carry.
+pub(crate) const FRAME_BYTES_MAX: usize = 65 << 20;
 /// Rows of a frame, far more than a chunk has. Decoded, a small row takes many times its bytes.
 const FRAME_ROWS_MAX: usize = 1 << 16;
 
@@ -125,6 +125,12 @@ pub struct RowDecoder {
 }
 
 impl RowDecoder {
+    /// The bytes of the frame that has arrived in part.
+    #[must_use]
+    pub fn buffered_bytes(&self) -> usize {
+        self.bytes.len()
+    }
+
     /// Adds bytes.
     pub fn feed(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);

@@ -18,6 +18,7 @@ use crate::boot::received;
 use crate::disk::shrink::shrink;
 use crate::disk::{Access, Disk};
 use crate::fault::Fault;
+use crate::memory::{Consumer, MemoryBudget};
 use crate::peer::{SentStore, SnapshotRefused};
 use crate::snap;
 use crate::snapshots::{ReceivedSnapshot, SnapshotEvent, StagedStore};
@@ -43,17 +44,19 @@ pub struct Installer<B: Backend, D: Disk> {
     places: MemberPaths,
     jobs: mpsc::Receiver<Job>,
     staged: mpsc::Sender<SnapshotEvent>,
+    memory: MemoryBudget,
 }
 
 impl<B: Backend, D: Disk> Installer<B, D> {
-    /// An installer beside `store`.
+    /// An installer beside `store`. Rows on their way into the new store are charged to the peers' share of `memory`.
     pub fn new(
         store: Store<B>,
         disk: D,
         places: MemberPaths,
         (jobs, staged): (mpsc::Receiver<Job>, mpsc::Sender<SnapshotEvent>),
+        memory: MemoryBudget,
     ) -> Self {
-        Self { store, disk, places, jobs, staged }
+        Self { store, disk, places, jobs, staged, memory }
     }
 
     /// Works until nobody sends jobs any more.
@@ -129,10 +132,12 @@ impl<B: Backend, D: Disk> Installer<B, D> {
     /// Makes `copy` the store that was received, and the `.snap` file that goes with it.
     async fn fill(&self, copy: &B, received: &mut ReceivedSnapshot) -> Result<Store<B>, Fault> {
         let Snapshot { mark, configuration } = &received.snapshot;
-        let rules = *self.store.lease_rules();
+        let (rules, charge) = (*self.store.lease_rules(), self.memory.open(Consumer::Peers));
         let loaded = match &mut received.store {
-            SentStore::File(path) => receive(&self.disk, path, copy, rules, &received.snapshot).await?,
-            SentStore::Rows(parts) => rows::receive((parts, &self.staged), copy, rules, &received.snapshot).await?,
+            SentStore::File(path) => receive(&self.disk, path, copy, rules, &received.snapshot, charge).await?,
+            SentStore::Rows(parts) => {
+                rows::receive((parts, &self.staged), copy, rules, &received.snapshot, charge).await?
+            }
         };
         // Before the log's record of it, as in etcd: a record without its file would be worse than a file without a record.
         let conf_state = wal::entry::conf_state(configuration);

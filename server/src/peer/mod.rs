@@ -41,9 +41,10 @@ use detcd_core::ids::MemberId;
 use detcd_core::raft::Message;
 use detcd_io::clock::Instant;
 use detcd_io::copier::{Format, StoreCopy};
+use detcd_io::peer::body_budget::BodyBudget;
 use detcd_io::peer::snapshot_receiver::SnapshotReceiverHandle;
 use detcd_io::peer::{Directory, Inbox, Incoming, Peer, PeerStatus, Transport, limits};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 
 use crate::transport::dialer::Dialer;
 use counters::{PeerCounters, PeerTraffic};
@@ -62,8 +63,8 @@ pub(crate) struct Shared {
     membership: Membership,
     /// Where other members find this one, joined by commas.
     peer_urls: HeaderValue,
-    /// Bytes of messages that are being posted to this member.
-    posted: Arc<Semaphore>,
+    /// Admits posted messages and snapshot headers.
+    bodies: BodyBudget,
     counts: Arc<PeerCounters>,
     dialer: Dialer,
     dialer_for_strangers: Dialer,
@@ -111,7 +112,7 @@ impl Network {
     ) -> Self {
         let peer_urls =
             HeaderValue::from_str(&peer_urls.join(",")).expect("URLs that were accepted have no control characters");
-        let posted = Arc::new(Semaphore::new(limits::POSTED_BYTES_MAX));
+        let bodies = BodyBudget::new(inbox.memory().clone());
         let is_told = watch::Sender::new(false);
         let shared = Shared {
             directory,
@@ -119,7 +120,7 @@ impl Network {
             receiver_handle,
             membership,
             peer_urls,
-            posted,
+            bodies,
             counts,
             dialer_for_strangers: dialer.for_strangers(),
             dialer,

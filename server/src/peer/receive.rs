@@ -11,6 +11,7 @@ use detcd_core::ids::MemberId;
 use detcd_core::raft::Message;
 use detcd_io::clock::Instant;
 use detcd_io::copier::Format;
+use detcd_io::peer::body_budget::BodyCharge;
 use detcd_io::peer::snapshot_head::{Head, SnapshotHead, SnapshotRejection, accept};
 use detcd_io::peer::snapshot_receiver::{self, ReceiveError};
 use detcd_io::peer::{self, SentStore, SnapshotRefused};
@@ -21,7 +22,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::counters::{PeerCounters, PeerTraffic};
-use super::routes::{cut, empty, refuse_method};
+use super::routes::{cut, empty, no_memory, refuse_method};
 use super::{Network, Shared, times};
 use crate::http::text;
 
@@ -31,6 +32,8 @@ enum Refused {
     NotTaken(SnapshotRejection),
     /// Another one is under way.
     Busy,
+    /// Its header does not fit in the memory budget.
+    NoMemory,
     /// It did not come to the disk.
     File(String),
     /// It came, and is not taken over.
@@ -57,6 +60,7 @@ impl Refused {
                 let said = "failed to process raft message (cannot process message to mismatch member)\n";
                 (StatusCode::INTERNAL_SERVER_ERROR, said.to_owned())
             }
+            Self::NoMemory => return no_memory(),
             Self::Busy => (StatusCode::SERVICE_UNAVAILABLE, "another snapshot is being received\n".to_owned()),
             Self::File(why) => (StatusCode::INTERNAL_SERVER_ERROR, format!("failed to save KV snapshot ({why})\n")),
             Self::NotTaken(SnapshotRejection::Member(why)) | Self::Member(why) => {
@@ -92,8 +96,10 @@ pub(super) async fn snapshot(State(network): State<Network>, request: Request<Bo
 }
 
 async fn receive(network: &Network, mut reader: Reader, format: Format) -> Result<(), Refused> {
-    let (wire, first) = reader.head().await?;
+    let mut charge = network.shared.bodies.open();
+    let (wire, first) = reader.head(&mut charge).await?;
     let SnapshotHead { from, message, snapshot } = accept(&network.shared.directory, wire)?;
+    drop(charge);
     let (talk, Shared { receiver_handle, counts, .. }) = (network.talk(from), &*network.shared);
     let arriving = Arriving::begin(Arc::clone(&talk));
     let tell_begun = || tracing::info!(%from, what = %message, ?format, "receiving database snapshot");
@@ -198,16 +204,22 @@ struct Reader {
 
 impl Reader {
     /// The message, and what came with it of the store.
-    async fn head(&mut self) -> Result<(raftpb::Message, Bytes), SnapshotRejection> {
-        let mut head = Head::default();
+    async fn head(&mut self, charge: &mut BodyCharge<'_>) -> Result<(raftpb::Message, Bytes), Refused> {
+        let (mut head, mut received) = (Head::default(), 0);
         loop {
             if let Some(message) = head.read()? {
                 return Ok((message, head.into_rest()));
             }
             match self.more().await {
-                Ok(Some(bytes)) => head.feed(&bytes),
-                Ok(None) => return Err(head.ended()),
-                Err(_) => return Err(Head::lost()),
+                Ok(Some(bytes)) => {
+                    received += bytes.len();
+                    if !charge.try_reach(received) {
+                        return Err(Refused::NoMemory);
+                    }
+                    head.feed(&bytes);
+                }
+                Ok(None) => return Err(head.ended().into()),
+                Err(_) => return Err(Head::lost().into()),
             }
         }
     }

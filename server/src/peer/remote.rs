@@ -102,14 +102,15 @@ impl Drop for InboundStream<'_> {
 impl Remote {
     /// A member that is talked to from now on; a stranger gets posts only.
     pub(super) fn start(id: MemberId, urls: &[String], shared: &Arc<Shared>, is_stranger: bool) -> Arc<Self> {
+        let memory = shared.inbox.memory();
         let remote = Arc::new(Self {
             id,
             shared: Arc::clone(shared),
             dialer: if is_stranger { &shared.dialer_for_strangers } else { &shared.dialer }.clone(),
             route: Route { urls: Mutex::new(Urls { urls: parse(urls), picked: 0 }), backoff: Backoff::default() },
-            appends: StreamWriter::new(Kind::Appends),
-            messages: StreamWriter::new(Kind::Messages),
-            posts: Outbox::new(limits::PIPELINE_MESSAGES_MAX, limits::STREAM_BYTES_MAX),
+            appends: StreamWriter::new(Kind::Appends, memory),
+            messages: StreamWriter::new(Kind::Messages, memory),
+            posts: Outbox::new(limits::PIPELINE_MESSAGES_MAX, limits::ByteLimits::of(memory).outbox, memory),
             snapshots: Snapshots { turn: Semaphore::new(1), format: Mutex::new(Format::Bbolt) },
             has_lost: Notify::new(),
             heard: Mutex::default(),

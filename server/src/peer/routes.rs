@@ -14,7 +14,9 @@ use bytes::{Bytes, BytesMut};
 use detcd_core::ids::MemberId;
 use detcd_core::raft::Message;
 use detcd_io::copier::Format;
+use detcd_io::peer::body_budget::BodyCharge;
 use detcd_io::peer::codec::{self, Envelope, Received};
+use detcd_io::peer::inbox::message_size;
 use detcd_io::peer::stream::Kind;
 use detcd_io::peer::{Incoming, PeerStatus, limits};
 use detcd_io::stats::add;
@@ -22,7 +24,6 @@ use detcd_server::context::VERSION;
 use detcd_server::log::timestamp;
 use http_body::Frame;
 use http_body_util::BodyExt as _;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
 use super::receive::{self, snapshot};
@@ -169,11 +170,10 @@ async fn posted(network: &Network, request: Request<Body>) -> Response<Body> {
     }
     network.meet_sender(&head.headers);
     let refused = |said: &str| text(StatusCode::BAD_REQUEST, format!("{said}\n"));
-    let (bytes, _room) = match read_all(network, body).await {
+    let mut charge = network.shared.bodies.open();
+    let bytes = match read_all(body, &mut charge).await {
         Ok(read) => read,
-        Err(NotRead::NoRoom) => {
-            return text(StatusCode::SERVICE_UNAVAILABLE, "too many raft messages are being read\n".to_owned());
-        }
+        Err(NotRead::NoRoom) => return no_memory(),
         Err(NotRead::Broken) => return refused("error reading raft message"),
     };
     let unreadable = || refused("error unmarshalling raft message");
@@ -194,6 +194,10 @@ async fn posted(network: &Network, request: Request<Body>) -> Response<Body> {
         // Without its store a snapshot says nothing.
         Ok(Received::Message(Envelope { message: Message::Snapshot { .. }, .. })) => empty(StatusCode::NO_CONTENT),
         Ok(Received::Message(Envelope { message, .. })) => {
+            // Many tiny entries take far more memory decoded than encoded.
+            if !charge.try_reach(message_size(&message)) {
+                return no_memory();
+            }
             let from = passed_on_by(&message, &head.headers).unwrap_or(from);
             match network.shared.inbox.deliver(Incoming::Message { from, message }).await {
                 Ok(()) => empty(StatusCode::NO_CONTENT),
@@ -202,6 +206,11 @@ async fn posted(network: &Network, request: Request<Body>) -> Response<Body> {
         }
         Ok(Received::LinkHeartbeat | Received::Dropped(_)) => empty(StatusCode::NO_CONTENT),
     }
+}
+
+/// The response to a body that does not fit in the memory budget.
+pub(super) fn no_memory() -> Response<Body> {
+    text(StatusCode::SERVICE_UNAVAILABLE, "too many raft messages are being read\n".to_owned())
 }
 
 /// Who hands on what another member said first.
@@ -218,25 +227,20 @@ enum NotRead {
     Broken,
 }
 
-/// Reads a message. Its bytes hold room until the permit is dropped.
-async fn read_all(network: &Network, mut body: Body) -> Result<(Bytes, Option<OwnedSemaphorePermit>), NotRead> {
+/// Reads a message. Its bytes are charged as they arrive.
+async fn read_all(mut body: Body, charge: &mut BodyCharge<'_>) -> Result<Bytes, NotRead> {
     let mut bytes = BytesMut::new();
-    let mut room: Option<OwnedSemaphorePermit> = None;
     while let Some(frame) = timeout(times::read(), body.frame()).await.map_err(|_| NotRead::Broken)? {
         let Ok(data) = frame.map_err(|_| NotRead::Broken)?.into_data() else { continue };
         if limits::FRAME_BYTES_MAX - bytes.len() < data.len() {
             return Err(NotRead::Broken);
         }
-        let permits = u32::try_from(data.len()).expect("bounded above");
-        let more = std::sync::Arc::clone(&network.shared.posted).try_acquire_many_owned(permits);
-        let more = more.map_err(|_| NotRead::NoRoom)?;
-        match &mut room {
-            Some(room) => room.merge(more),
-            None => room = Some(more),
+        if !charge.try_reach(bytes.len() + data.len()) {
+            return Err(NotRead::NoRoom);
         }
         bytes.extend_from_slice(&data);
     }
-    Ok((bytes.freeze(), room))
+    Ok(bytes.freeze())
 }
 
 /// A response that says so much and then breaks off, with its connection.

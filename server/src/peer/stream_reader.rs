@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use axum::http::{Request, StatusCode};
 use bytes::Bytes;
+use detcd_io::memory::Consumer;
 use detcd_io::peer::Incoming;
 use detcd_io::peer::stream::{Decoder, Kind};
 use detcd_io::stats::add;
@@ -102,7 +103,10 @@ async fn open(remote: &Remote, kind: Kind, connection: &mut Connection) -> io::R
 
 async fn listen(remote: &Remote, kind: Kind, mut body: Body) -> io::Result<()> {
     let mut decoder = Decoder::new(kind, remote.id(), remote.local());
+    // A member has two streams, each with at most one frame in progress.
+    let mut charge = remote.shared.inbox.memory().open(Consumer::Peers);
     loop {
+        charge.set(decoder.buffered_bytes());
         let frame = match timeout(times::read(), body.frame()).await {
             Ok(Some(frame)) => frame.map_err(io::Error::other)?,
             Ok(None) => return Ok(()),

@@ -12,9 +12,10 @@ use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
 use detcd_core::raft::Message;
-use detcd_io::peer::limits;
+use detcd_io::memory::MemoryBudget;
+use detcd_io::peer::limits::{self, ByteLimits};
 use detcd_io::peer::outbox::{Full, Outbox};
-use detcd_io::peer::stream::{Encoder, Kind};
+use detcd_io::peer::stream::{BUFFER_BYTES_KEPT, Encoder, Kind};
 use detcd_io::stats::add;
 use detcd_io::turn;
 use http_body::{Body, Frame};
@@ -65,10 +66,12 @@ impl Body for StreamBody {
 }
 
 impl StreamWriter {
-    pub(super) fn new(kind: Kind) -> Self {
+    pub(super) fn new(kind: Kind, memory: &MemoryBudget) -> Self {
+        let ByteLimits { append_outbox, outbox, .. } = ByteLimits::of(memory);
+        let bytes_max = if kind == Kind::Appends { append_outbox } else { outbox };
         Self {
             kind,
-            outbox: Outbox::new(limits::STREAM_MESSAGES_MAX, limits::STREAM_BYTES_MAX),
+            outbox: Outbox::new(limits::STREAM_MESSAGES_MAX, bytes_max, memory),
             present: AtomicU64::new(0),
             replaced: Mutex::new(None),
             connections: AtomicU64::new(0),
@@ -110,7 +113,7 @@ impl StreamWriter {
         }
         self.present.store(0, Ordering::Release);
         drop(present);
-        self.outbox.take()
+        self.outbox.take().0
     }
 }
 
@@ -143,7 +146,8 @@ pub(super) async fn write(remote: Arc<Remote>, kind: Kind, opened: Opened, mut s
             _ = ticks.tick() => encoder.heartbeat(&mut out),
         }
         let patience = if is_last { times::LAST_FLUSH } else { times::write() };
-        let said = say(link.outbox.take(), &mut encoder, &mut out, (&sink, &remote.talk));
+        let (messages, _charge) = link.outbox.take();
+        let said = say(messages, &mut encoder, &mut out, (&sink, &remote.talk));
         match timeout(patience, said).await {
             Ok(true) if is_last => break End::Stopped,
             Ok(true) => {}
@@ -173,6 +177,9 @@ fn heartbeats() -> Interval {
 async fn part(out: &mut BytesMut, sink: &mpsc::Sender<Bytes>, talk: &PeerTraffic) -> bool {
     let bytes = out.split().freeze();
     let length = bytes.len() as u64;
+    if BUFFER_BYTES_KEPT < bytes.len() {
+        *out = BytesMut::new();
+    }
     let is_taken = sink.send(bytes).await.is_ok();
     if is_taken {
         add(&talk.sent_bytes, length);

@@ -479,7 +479,7 @@ async fn the_hostile_lose_their_connections_and_nobody_else_does() {
     let began = Instant::now();
     assert_eq!(verdict(&answer_to(&a, lie.as_bytes()).await), (400, "error reading raft message".to_owned()));
     assert!(began.elapsed() < times::read() * 2);
-    assert_eq!(a.network.shared.posted.available_permits(), limits::POSTED_BYTES_MAX);
+    assert_eq!(a.network.shared.inbox.memory().used(detcd_io::memory::Consumer::Peers), 0);
     // More than a message may be.
     let long = request("POST /raft", INTRODUCTION, &vec![0; limits::FRAME_BYTES_MAX + 1]);
     let refused = verdict(&answer_to(&a, &long).await);

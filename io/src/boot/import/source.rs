@@ -87,8 +87,17 @@ impl Digest {
 impl<F: File> Source<F> {
     /// Opens the database at `path` and reads what decides.
     pub(super) async fn open<D: Disk<File = F>>(disk: &D, path: PathBuf) -> Result<Self, Fault> {
+        Self::open_within(disk, path, u64::MAX).await
+    }
+
+    /// Like [`Self::open`], but a page of more than `page_bytes_max` is an error.
+    pub(super) async fn open_within<D: Disk<File = F>>(
+        disk: &D,
+        path: PathBuf,
+        page_bytes_max: u64,
+    ) -> Result<Self, Fault> {
         let file = disk.open(&path, Access::Read).await.map_err(Fault::disk("open", &path))?;
-        let reader = Reader::open(file, path.clone()).await?;
+        let reader = Reader::open(file, path.clone()).await?.limit_pages(page_bytes_max);
         let mut trees = BTreeMap::new();
         for tree in reader.buckets().await? {
             let Some(bucket) = Bucket::ALL.into_iter().find(|bucket| bucket.name().as_bytes() == tree.name.as_ref())

@@ -13,6 +13,7 @@ use crate::boot::fuzz::input::what_is_asked;
 use crate::boot::import::source::Source;
 use crate::disk::MemoryDisk;
 use crate::fault::Fault;
+use crate::memory::{Consumer, MemoryBudget};
 use crate::peer::snapshot_fuzz::described;
 use crate::store::backend::{Backend, Committed, RawRow, Size, Slice, Visit};
 use crate::store::batch::Batch;
@@ -122,7 +123,8 @@ fn an_import_that_loses_something_is_refused() {
 fn a_store_that_was_sent_is_what_its_sender_says_or_is_refused() {
     let disk = disk();
     let told = |loss: Loss, snapshot: &Snapshot| {
-        let taken = ready(receive(&disk, Path::new(DATABASE), &Losing::new(loss), what_is_asked(0).leases, snapshot))
+        let (rules, charge) = (what_is_asked(0).leases, MemoryBudget::default().open(Consumer::Peers));
+        let taken = ready(receive(&disk, Path::new(DATABASE), &Losing::new(loss), rules, snapshot, charge))
             .map(|store| store.membership());
         taken.map_err(|fault| match fault {
             Fault::Unfit { cause, .. } => cause,

@@ -8,6 +8,7 @@ use tokio::sync::mpsc;
 
 use crate::clock::Instant;
 use crate::fault::Fault;
+use crate::memory::Charge;
 use crate::snapshots::SnapshotEvent;
 use crate::store::Store;
 use crate::store::backend::{Backend, Committed, RawRow};
@@ -30,10 +31,12 @@ pub(super) async fn receive<B: Backend>(
     store: &B,
     rules: LeaseSettings,
     snapshot: &Snapshot,
+    mut charge: Charge,
 ) -> Result<Store<B>, Fault> {
     let mut decoder = RowDecoder::default();
     let (mut waiting, mut bytes, mut fastest) = (Vec::new(), 0, None);
     loop {
+        charge.set(bytes + decoder.buffered_bytes());
         match decoder.read().map_err(refused)? {
             None => tokio::select! {
                 biased;
@@ -53,6 +56,7 @@ pub(super) async fn receive<B: Backend>(
         }
     }
     load(store, &waiting).await?;
+    drop((decoder, waiting, charge));
     let loaded = Store::load_in_turns(store.clone(), rules).await?;
     loaded.differs_from(snapshot).map_or(Ok(loaded), |cause| Err(refused(cause)))
 }
@@ -86,6 +90,7 @@ mod tests {
     use detcd_core::raft::{Configuration, LogPosition};
 
     use super::*;
+    use crate::memory::{Consumer, MemoryBudget};
     use crate::store::memory::MemoryBackend;
     use crate::store::online_copy::Chunk;
     use crate::store::row_stream::RowEncoder;
@@ -99,8 +104,9 @@ mod tests {
         }
         let _is_there = is_whole.then_some(is_there);
         let (store, rules) = (MemoryBackend::default(), LeaseSettings::new(Duration::from_millis(100), 10));
-        let received =
-            tokio::time::timeout(Duration::from_secs(20), receive((&mut parts, &driver), &store, rules, &snapshot));
+        let charge = MemoryBudget::default().open(Consumer::Peers);
+        let receiving = receive((&mut parts, &driver), &store, rules, &snapshot, charge);
+        let received = tokio::time::timeout(Duration::from_secs(20), receiving);
         received.await.expect("it ends").err().map(|fault| fault.to_string())
     }
 
@@ -116,6 +122,21 @@ mod tests {
     #[tokio::test]
     async fn a_member_that_ends_does_not_wait_for_the_rest() {
         assert!(refusal(Snapshot::default(), false).await.unwrap().contains("stopping"));
+    }
+
+    #[tokio::test]
+    async fn a_frame_is_charged_while_it_arrives_and_a_huge_one_is_refused_at_once() {
+        let (store, rules) = (MemoryBackend::default(), LeaseSettings::new(Duration::from_millis(100), 10));
+        for (announced, refusal) in [(64_u32 << 20, "cut off"), (66 << 20, "damaged")] {
+            let ((sender, mut parts), (driver, _is_there)) = (mpsc::channel(1), mpsc::channel(1));
+            sender.send([&announced.to_be_bytes()[..], &[0; 5_000]].concat().into()).await.unwrap();
+            drop(sender);
+            let memory = MemoryBudget::default();
+            let charge = memory.open(Consumer::Peers);
+            let received = receive((&mut parts, &driver), &store, rules, &Snapshot::default(), charge).await;
+            assert!(received.err().unwrap().to_string().contains(refusal), "{announced}");
+            assert_eq!((memory.peak(Consumer::Peers), memory.used(Consumer::Peers)), (5_004, 0));
+        }
     }
 
     #[test]
