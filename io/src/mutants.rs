@@ -76,6 +76,8 @@ pub enum Mutant {
     OverlayUnbounded,
     /// The engine forgets no entry, however far behind everybody it lies.
     LogNeverTrimmed,
+    /// The Raft log in memory is bounded in entries but not in bytes.
+    LogBoundedInEntriesOnly,
     /// A reply keeps its room when its client has taken it.
     ReplyRoomKept,
     /// A read waits until no applied change waits for its commit.

@@ -180,7 +180,7 @@ fn reading(disk: &MemoryDisk, start: Record) -> Reading {
     };
     match ready(Wal::open(disk.clone(), options(), mark)) {
         Err(error) => nothing(class(&error)),
-        Ok((_, Recovered { metadata, hard_state, entries })) => Reading {
+        Ok((_, Recovered { metadata, hard_state, entries, .. })) => Reading {
             metadata: hex(metadata),
             term: hard_state.term.0,
             vote: hard_state.vote.map_or(0, |id| id.0),

@@ -25,6 +25,7 @@ use detcd_io::workers::compact::Compactor;
 use detcd_io::workers::defragment::Defragmenter;
 use detcd_io::workers::install_snapshot::{self, Installer};
 use detcd_io::workers::leases::LessorTask;
+use detcd_io::workers::read_entries::EntryReadWorker;
 use detcd_io::workers::send_snapshot::SnapshotSender;
 use tokio::sync::{mpsc, oneshot};
 
@@ -69,7 +70,7 @@ pub struct Assembled<D: Disk, B: Backend> {
     pub claim: DataDirLock<D::File>,
 }
 
-/// The parts that carry whole stores.
+/// The parts that bring lagging members up to date, mostly with whole stores.
 pub struct SnapshotWorkers<D: Disk, B: Backend> {
     /// Copies the store for those who take it away. Blocks.
     pub copier: Copier<B, D>,
@@ -77,6 +78,8 @@ pub struct SnapshotWorkers<D: Disk, B: Backend> {
     pub installer: Installer<B, D>,
     /// Has copies made for members that need them. Runs on the gRPC runtime.
     pub snapshot_sender: SnapshotSender,
+    /// Reads evicted entries from the WAL. Blocks.
+    pub entry_reader: EntryReadWorker<D>,
 }
 
 /// The snapshot workers' ends of their queues to the driver.
@@ -137,18 +140,20 @@ pub fn assemble<D: Disk, B: Backend>(
     let dice = Entropy::seeded(entropy.draw(0, u64::MAX));
     let network = Network { transport: Arc::clone(&peers.transport), forward };
     booted.store.stats().slow.expect(config.warnings.apply);
+    let (entry_reader, entry_reads) = EntryReadWorker::new(booted.wal.disk().clone(), booted.wal.dir());
     let (driver, handle) = Driver::new(Parts {
         settings: driving(config, &booted, wall_millis),
         raft: booted.raft,
         store: booted.store.clone(),
         lines: WorkerQueues { log, reports, jobs, completions, snapshot_workers: worker_queues },
+        entry_reads,
         peers,
         entropy,
         stop: stopped,
     });
     let compactor = Compactor::new(booted.store.clone(), handle.clone(), config.store.sweeps, fault_line.clone());
     let (store, disk) = (booted.store.clone(), booted.wal.disk().clone());
-    let (snapshot_workers, copies) = snapshot_workers((store, disk), config, &handle, carrying);
+    let (snapshot_workers, copies) = snapshot_workers((store, disk), config, &handle, carrying, entry_reader);
     let lessor = LessorTask::new(booted.store.clone(), handle.clone(), limits.timeout);
     let (fanout, watchers) = Fanout::new(booted.store.clone(), handle.clone(), dice, watching, fault_line.clone());
     let member = ServerContext::new(ContextParts {
@@ -193,6 +198,7 @@ fn snapshot_workers<D: Disk, B: Backend>(
     config: &Config,
     handle: &DriverHandle,
     lines: SnapshotWorkerQueues,
+    entry_reader: EntryReadWorker<D>,
 ) -> (SnapshotWorkers<D, B>, CopierHandle) {
     let SnapshotWorkerQueues { wanted, installs, carried } = lines;
     let (places, gauges) = (&config.data.places, handle.shared_gauges());
@@ -201,7 +207,7 @@ fn snapshot_workers<D: Disk, B: Backend>(
     let line = (installs, carried.clone());
     let installer = Installer::new(store, disk, places.clone(), line, handle.memory().clone());
     let snapshot_sender = SnapshotSender::new(handle.clone(), copies.clone(), wanted, carried);
-    (SnapshotWorkers { copier, installer, snapshot_sender }, copies)
+    (SnapshotWorkers { copier, installer, snapshot_sender, entry_reader }, copies)
 }
 
 fn driving<D: Disk, B: Backend>(config: &Config, booted: &Booted<D, B>, wall_millis: u64) -> Settings {

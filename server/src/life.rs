@@ -111,7 +111,7 @@ pub async fn live<D: Disk, B: Backend, H: Host<B>>(
         }
     }
     let Assembled { driver, writer, committer, snapshot_workers, compactor, fanout, lessor, .. } = parts;
-    let SnapshotWorkers { copier, installer, snapshot_sender } = snapshot_workers;
+    let SnapshotWorkers { copier, installer, snapshot_sender, entry_reader } = snapshot_workers;
     let disk = writer.disk().clone();
     let give_way: fn() = H::give_way;
     let installing = async move {
@@ -125,6 +125,7 @@ pub async fn live<D: Disk, B: Backend, H: Host<B>>(
     // These end with those who ask them, and have nothing to bring to an end.
     host.run_blocking("detcd-copy", copier.run()).map_err(Failure::Process)?;
     host.run_blocking("detcd-receiver", receiver.run()).map_err(Failure::Process)?;
+    host.run_blocking("detcd-wal-read", entry_reader.run()).map_err(Failure::Process)?;
     let driver = host.run_driver(driver.run());
     tokio::spawn(compactor.run());
     tokio::spawn(snapshot_sender.run());

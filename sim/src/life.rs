@@ -10,6 +10,7 @@ use detcd_io::boot::execute::{BootError, Start, boot};
 use detcd_io::driver::Peers;
 use detcd_io::entropy::Entropy;
 use detcd_io::fault::Fault;
+use detcd_io::memory::Consumer;
 use detcd_io::peer::snapshot_receiver::receiver;
 use detcd_proto::etcdserverpb::auth_server::AuthServer;
 use detcd_proto::etcdserverpb::cluster_server::ClusterServer;
@@ -37,6 +38,7 @@ use madsim::task::JoinHandle;
 use tokio::sync::{mpsc, oneshot};
 use tonic::transport::server::Router;
 
+use crate::check::bounds::raft_log::RaftLogOracle;
 use crate::clients::link::Endpoints;
 use crate::cluster::node_config::NodeConfig;
 use crate::disk::SimDisk;
@@ -45,6 +47,7 @@ use crate::local_client::Services;
 use crate::machine::Life;
 use crate::mutants::Mutant;
 use crate::options::Kind;
+use crate::options::{dice_of, pick};
 use crate::read_gate::{GatedWatch, ReadGates};
 use crate::store::SimBackend;
 use crate::world::address;
@@ -185,9 +188,15 @@ fn router(member: &ServerContext<SimBackend>, gates: &ReadGates) -> (Router, [We
     (router.add_service(WatchServer::new(GatedWatch::new(watch, gates.clone()))), served)
 }
 
+/// The Raft log's share of the memory budget, drawn at each start. The small ones make apply and followers read from the WAL.
+const RAFT_LOG_SHARES: [Option<usize>; 4] = [None, None, Some(4 << 10), Some(32 << 10)];
+
 /// One life of the member: boot, and then what the binary does, too.
-pub(crate) async fn live(life: Life, start: Start, config: Config, running: Running) -> News {
+pub(crate) async fn live(life: Life, start: Start, mut config: Config, running: Running) -> News {
     let Running { seed, wall_millis, given, node, tell } = running;
+    if let Some(share) = pick(&mut dice_of(seed, "raftlog"), &RAFT_LOG_SHARES) {
+        config.limits.memory = config.limits.memory.with(Consumer::RaftLog, share);
+    }
     let disk = SimDisk::new(life.clone());
     let opening = |directory: PathBuf| crate::mutants::open(life.clone(), directory, given.mutant);
     let booted = match boot(&disk, &start, opening).await {
@@ -206,7 +215,9 @@ pub(crate) async fn live(life: Life, start: Start, config: Config, running: Runn
     parts.driver = match &given.seat {
         None => {
             drop(tokio::spawn(given.gauges.clone().watch(parts.member.clone())));
-            parts.driver.with_probe(Arc::new(given.gauges.clone()))
+            parts
+                .driver
+                .with_probe(RaftLogOracle::before(Arc::new(given.gauges.clone()), parts.member.driver().memory()))
         }
         Some(seat) => seat.take(parts.driver, &parts.member, &node),
     };

@@ -103,12 +103,20 @@ impl Migrate {
             )));
         }
         let places = MemberPaths::new(self.data_dir.clone(), self.wal_dir.clone());
-        let log = now(wal::read_newest(&RealDisk::default(), &places.wal_dir, LogPosition::ZERO))?;
-        // No other entry is newer than 3.5.
-        let requests = log.entries.into_iter().filter(|entry| entry.kind == EntryKind::Normal);
-        let tests =
-            requests.filter_map(|entry| InternalRaftRequest::decode(entry.payload).ok()?.downgrade_version_test);
-        let needed = tests.map(|test| Version::parse(&test.ver).unwrap_or(OLDEST).max(STORAGE_VERSION_LEAST)).max();
+        let (disk, dir) = (RealDisk::default(), &places.wal_dir);
+        let base = now(wal::marks(&disk, dir))?.last().map_or(LogPosition::ZERO, |record| record.mark);
+        let log = now(wal::read_within(&disk, dir, base, wal::SCAN_BYTES))?;
+        let (mut reader, mut scanned, mut needed) = (wal::EntryReader::new(disk, dir), base.index, None);
+        while scanned < log.last(base).index {
+            let entries = now(reader.batch_after(&log, scanned))?;
+            scanned = scanned.plus(entries.len() as u64);
+            // No other entry is newer than 3.5.
+            let requests = entries.into_iter().filter(|entry| entry.kind == EntryKind::Normal);
+            let tests =
+                requests.filter_map(|entry| InternalRaftRequest::decode(entry.payload).ok()?.downgrade_version_test);
+            let versions = tests.map(|test| Version::parse(&test.ver).unwrap_or(OLDEST).max(STORAGE_VERSION_LEAST));
+            needed = needed.max(versions.max());
+        }
         Ok(needed.filter(|needed| target < current.min(*needed)).map(|needed| {
             format!("cannot downgrade storage, WAL contains newer entries, as the target version ({target}) is lower than the version ({needed}) detected from WAL logs")
         }))

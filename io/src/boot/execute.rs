@@ -32,7 +32,7 @@ use crate::store::backend::Backend;
 use crate::store::batch::Applied;
 use crate::store::index_file::SavedIndex;
 use crate::store::leases::LeaseSettings;
-use crate::wal::{self, AppliedFloor, Metadata, Opened, Options, Wal, WalError};
+use crate::wal::{self, AppliedFloor, Metadata, Opened, Options, Recovered, Wal, WalError};
 
 /// What a start needs to know.
 #[derive(Clone, Debug)]
@@ -157,23 +157,28 @@ where
     #[cfg(mutants)]
     store.spoil()?;
     let Opened { mut wal, mut recovered, mark: base } =
-        Wal::open_newest(disk.clone(), options, believed, floor(&store)).await?;
-    check_applied(store.applied(), base, &recovered.entries)
-        .map_err(|cause| Fault::Unfit { path: directory, cause })?;
+        Wal::open_newest_within(disk.clone(), options, believed, floor(&store), replay_bytes_max(start)).await?;
+    check_applied(store.applied(), base, &recovered).map_err(|cause| Fault::Unfit { path: directory, cause })?;
     let metadata = recovered.metadata;
     check_membership(&store, metadata.member, start.asked.learners_max)?;
     if start.asked.recovery == Recovery::ForceNewCluster && !matches!(plan, Plan::Create(_)) {
         force_new_cluster::force(&mut wal, &mut recovered, base, &store).await?;
     }
     let applied = store.applied().index;
-    let configuration = configuration(&store, &recovered.entries, recovered.hard_state.commit)?;
+    let configuration = configuration(&store, base, &recovered)?;
     let restored =
         Restored { hard_state: recovered.hard_state, base, configuration, entries: recovered.entries, applied };
-    let raft =
-        Raft::restore(Config { id: metadata.member, ..start.raft.clone() }, restored).map_err(BootError::Malformed)?;
+    let config = Config { id: metadata.member, ..start.raft.clone() };
+    let raft = Raft::restore_with_evicted(config, restored, recovered.evicted).map_err(BootError::Malformed)?;
     // It is out of date with the first entry. If it stays, it does not count.
     let _ = disk.remove_file(&start.places.key_index()).await;
     Ok(Booted { raft, store, wal, metadata, marked: base.index, notices, others, claim })
+}
+
+/// The bytes of entries that replay keeps in memory: 4 MB with etcd's segment size, which fits the smallest budget. The
+/// driver reads older entries back when apply or a follower needs them.
+const fn replay_bytes_max(start: &Start) -> u64 {
+    start.segment_bytes / 16
 }
 
 /// How far the log reaches if it is that of the only voter.
@@ -248,16 +253,12 @@ pub async fn found_log<D: Disk>(disk: &D, options: Options, create: &Create) -> 
 }
 
 /// What the store has applied must be an entry of this very log: its index and its term.
-pub(super) fn check_applied(applied: Applied, base: LogPosition, entries: &[Entry]) -> Result<(), String> {
+pub(super) fn check_applied(applied: Applied, base: LogPosition, recovered: &Recovered) -> Result<(), String> {
     let Applied { index, term } = applied;
     if index < base.index {
         return Err(format!("the store ends at index {index}, before the log's newest mark at {}", base.index));
     }
-    let in_log = match index.distance_from(base.index) {
-        0 => Some(base.term),
-        place => usize::try_from(place - 1).ok().and_then(|place| entries.get(place)).map(|entry| entry.term),
-    };
-    match in_log {
+    match recovered.term_at(base, index) {
         Some(of_entry) if of_entry != term => Err(format!(
             "the store ends at index {index} of term {term}, but the log's entry there is of term {of_entry}"
         )),
@@ -275,11 +276,19 @@ async fn make_dir<D: Disk>(disk: &D, path: &Path) -> Result<(), Fault> {
 
 /// Voters and learners where the store stands. The founders' entries count from the start: they are no news to anybody, and a new cluster need not wait for them. What
 /// other entries change is told to the engine when they are applied.
-fn configuration<B: Backend>(store: &Store<B>, entries: &[Entry], commit: Index) -> Result<Configuration, BootError> {
+fn configuration<B: Backend>(
+    store: &Store<B>,
+    base: LogPosition,
+    recovered: &Recovered,
+) -> Result<Configuration, BootError> {
     let membership = store.membership();
     let mut configuration = Configuration::of(&membership);
     let applied = store.applied().index;
-    let founding = entries.iter().take_while(|entry| entry.kind == EntryKind::ConfChange && entry.term == Term(1));
+    let (changes, commit) = (recovered.changes(), recovered.hard_state.commit);
+    let founding = changes.iter().zip(1..).map_while(|(entry, offset)| {
+        let is_next = entry.mark() == LogPosition::new(base.index.plus(offset), Term(1));
+        (is_next && entry.kind == EntryKind::ConfChange).then_some(entry)
+    });
     for entry in founding.filter(|entry| applied < entry.index && entry.index <= commit) {
         let change = decode_conf_change(entry.payload.clone()).map_err(Fault::entry(entry.index, entry.term))?;
         match change.kind {

@@ -26,16 +26,20 @@ pub(super) async fn force<D: Disk, B: Backend>(
 ) -> Result<(), Fault> {
     let own = recovered.metadata.member;
     let applied = store.applied().index;
-    let last = recovered.entries.last().map_or(base, Entry::mark).index;
-    check_reach(last, applied).map_err(|cause| Fault::Unfit { path: wal.dir().to_owned(), cause })?;
+    check_reach(recovered.last(base).index, applied)
+        .map_err(|cause| Fault::Unfit { path: wal.dir().to_owned(), cause })?;
     let known = recovered.hard_state.commit.max(applied);
-    let (kept, membership) = keep(&recovered.entries, (own, known), (applied, Membership::clone(&store.membership())))?;
+    let logged = recovered.changes();
+    let (kept, membership) = keep(&logged, (own, known), (applied, Membership::clone(&store.membership())))?;
     if membership.get(own).is_none() {
         return Err(Fault::Unfit { path: wal.dir().to_owned(), cause: not_alone(own) });
     }
-    recovered.entries.truncate(kept);
+    if let Some(removal) = logged.get(kept) {
+        recovered.entries.retain(|entry| entry.index < removal.index);
+        recovered.evicted.truncate(base.index, Index(removal.index.0 - 1));
+    }
     let members = Configuration::of(&membership);
-    let last = recovered.entries.last().map_or(base, Entry::mark);
+    let last = recovered.last(base);
     let term = recovered.hard_state.term.max(last.term);
     let changes = changes(&members, own, last.index, term);
     let commit = changes.last().map_or(last.index, |entry| entry.index);

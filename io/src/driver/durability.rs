@@ -43,6 +43,8 @@ pub(super) struct Durability<B> {
     pub(super) first_ask: Option<Request>,
     /// The newest entry that the engine was allowed to forget.
     pub(super) trimmed: Index,
+    /// The next purge keeps the WAL from this entry on, for a follower that needs it.
+    pub(super) retained: Option<Index>,
     settings: Settings,
     batching: Batching,
     space: Space,
@@ -131,6 +133,7 @@ impl<B: Backend> Durability<B> {
             outgoing: wal::Batch::default(),
             first_ask: None,
             trimmed: settings.marked,
+            retained: None,
             batching: Batching::Idle,
             space: Space::default(),
             flushes: Flushes::default(),
@@ -257,7 +260,7 @@ impl<B: Backend> Durability<B> {
             Some(wal::Report::Persisted { writes }) => return Ok(Some(writes)),
             Some(wal::Report::Marked { index }) => {
                 self.marking.state = MarkState::At(index);
-                self.try_job(Job::Purge { mark: index })?;
+                self.try_job(Job::Purge { mark: self.retained.map_or(index, |retained| retained.min(index)) })?;
             }
             Some(wal::Report::Room(wal)) => self.set_space(wal, self.space.store),
             Some(wal::Report::Failed(fault)) => return Err(fault),

@@ -8,6 +8,7 @@
 
 mod durability;
 mod full_disk;
+mod log_memory;
 mod milestones;
 mod observer;
 mod peers;
@@ -33,6 +34,7 @@ use crate::limits;
 use crate::mutants::mutated;
 
 use self::durability::Durability;
+use self::log_memory::LogMemory;
 pub use self::observer::EngineObserver;
 use self::observer::Observed;
 use self::peers::Line;
@@ -55,6 +57,7 @@ use crate::wal;
 use crate::workers::apply::{Applier, ApplyBudget, ApplyReport};
 use crate::workers::commit::{Completion, Job};
 use crate::workers::install_snapshot;
+use crate::workers::read_entries::EntryReadQueues;
 
 /// How a driver behaves.
 #[derive(Clone, Debug)]
@@ -161,6 +164,8 @@ pub struct Parts<B> {
     pub store: Store<B>,
     /// Its queues.
     pub lines: WorkerQueues,
+    /// To and from the worker that reads evicted entries.
+    pub entry_reads: EntryReadQueues,
     /// Its line to other members.
     pub peers: Peers,
     /// Where delays are drawn.
@@ -175,7 +180,7 @@ impl<B: Backend> Driver<B> {
     /// A driver and the services' end of its queue.
     #[must_use]
     pub fn new(parts: Parts<B>) -> (Self, DriverHandle) {
-        let Parts { raft, store, lines, peers, entropy, settings, stop } = parts;
+        let Parts { raft, store, lines, entry_reads, peers, entropy, settings, stop } = parts;
         let (sender, asks) = mpsc::channel(limits::ASKS_MAX);
         let (urgent_sender, urgent) = mpsc::channel(limits::URGENT_ASKS_MAX);
         let gauges = Arc::new(Gauges::default());
@@ -190,7 +195,7 @@ impl<B: Backend> Driver<B> {
             raft,
             effects: Effects::new(),
             timers: Timers::new(settings.tick, settings.election, entropy),
-            queues: Queues::new(asks, urgent, stop),
+            queues: Queues::new(asks, urgent, stop, LogMemory::new(settings.memory.clone(), entry_reads)),
             applier,
             durable: Durability::new(store, lines, settings),
             callers: PendingRequests::default(),
@@ -221,6 +226,7 @@ impl<B: Backend> Driver<B> {
         self.carry_out(Instant::now())?;
         loop {
             let mut urgent = None;
+            self.queues.log.request_missing(&self.raft)?;
             match self.wait().await {
                 Wake::Stop => return self.durable.finish().await.map(|()| Ended::Stopped),
                 Wake::Asks(ask) => self.durable.first_ask = Some(ask),
@@ -228,6 +234,7 @@ impl<B: Backend> Driver<B> {
                 Wake::Arrived(incoming) => self.on_arrived(incoming)?,
                 Wake::Carried(SnapshotEvent::Shipment(shipment)) => self.on_shipment(shipment)?,
                 Wake::Carried(SnapshotEvent::Staged(staged)) => self.on_staged(staged)?,
+                Wake::EntriesRead(result) => self.on_entries_read(result)?,
                 Wake::Urgent(ask) => urgent = Some(ask),
                 Wake::Report(report) => self.on_report(report)?,
                 Wake::Completion(Some(Completion::Installed)) => self.on_installed()?,
@@ -264,14 +271,19 @@ impl<B: Backend> Driver<B> {
     fn receive(&mut self, from: MemberId, message: Message) -> Result<Received, Fault> {
         self.onlooker.on_step();
         self.timers.quiet.on_message(&message);
+        let resident = self.raft.log().resident_bytes();
         // A member that lost its log ends, as etcd's does.
-        self.raft.receive(from, message, &mut self.effects).map_err(|LogLost { leader }| Fault::LogLost { leader })
+        let received = self.raft.receive(from, message, &mut self.effects);
+        self.queues.log.on_grown(&self.raft, resident);
+        received.map_err(|LogLost { leader }| Fault::LogLost { leader })
     }
 
     /// Takes in what other members said, up to a bound.
     fn take_arrivals(&mut self) -> Result<(), Fault> {
         for _ in 0..limits::ARRIVALS_PER_TURN {
+            let has_room = self.log_has_room();
             let arrivals = self.line.arrivals();
+            arrivals.admit_entries(has_room);
             let Some(incoming) = arrivals.try_recv() else { break };
             self.on_arrived(incoming)?;
         }
@@ -337,7 +349,7 @@ impl<B: Backend> Driver<B> {
                 }
                 self.callers.add_proposal(ticket, answer, now);
                 count(&self.handle.gauges().counted().proposals);
-                self.step(Input::Proposed { ticket, kind, payload, only_in });
+                self.propose(Input::Proposed { ticket, kind, payload, only_in });
             }
             Request::Read { answer } => self.callers.add_read(answer, now),
             Request::Progress { of, answer } => drop(answer.send(self.progress(of))),
@@ -375,10 +387,13 @@ impl<B: Backend> Driver<B> {
         while let Ok(report) = self.durable.lines.reports.try_recv() {
             self.on_report(Some(report))?;
         }
-        Ok(())
+        self.queues.log.try_read_result().map_or(Ok(()), |result| self.on_entries_read(Some(result)))
     }
 
     fn on_report(&mut self, report: Option<wal::Report>) -> Result<(), Fault> {
+        if matches!(report, Some(wal::Report::Marked { .. })) {
+            self.durable.retained = self.oldest_needed();
+        }
         if let Some(writes) = self.durable.on_report(report)? {
             self.step(Input::Persisted { writes });
         }
@@ -394,6 +409,7 @@ impl<B: Backend> Driver<B> {
     /// Carries out what the engine asked for, in its order.
     fn carry_out(&mut self, now: Instant) -> Result<(), Fault> {
         loop {
+            self.queues.log.evict(&mut self.raft);
             self.onlooker.look(&self.raft);
             if self.effects.is_empty() {
                 return Ok(());

@@ -3,12 +3,14 @@
 use tokio::sync::{mpsc, oneshot};
 
 use super::Driver;
+use super::log_memory::LogMemory;
 use crate::handle::Request;
 use crate::peer::Incoming;
 use crate::snapshots::SnapshotEvent;
 use crate::store::backend::Backend;
 use crate::wal;
 use crate::workers::commit::Completion;
+use crate::workers::read_entries::ReadResult;
 
 /// While so many proposals wait, more are likely on their way. The runtime would run the driver right after each connection; it lets them all go first, so that their requests share a message
 /// to each member, and a sync. A lone client would pay for that with the wake of a second worker.
@@ -19,6 +21,8 @@ pub(super) struct Queues {
     asks: mpsc::Receiver<Request>,
     urgent: mpsc::Receiver<Request>,
     stop: oneshot::Receiver<()>,
+    /// Decides whether proposals and appends are admitted, and reads evicted entries back.
+    pub(super) log: LogMemory,
 }
 
 /// What a wait ended with.
@@ -29,6 +33,7 @@ pub(super) enum Wake {
     Urgent(Request),
     Report(Option<wal::Report>),
     Completion(Option<Completion>),
+    EntriesRead(Option<ReadResult>),
     Sent,
     Time,
     Stop,
@@ -39,13 +44,14 @@ impl Queues {
         asks: mpsc::Receiver<Request>,
         urgent: mpsc::Receiver<Request>,
         stop: oneshot::Receiver<()>,
+        log: LogMemory,
     ) -> Self {
-        Self { asks, urgent, stop }
+        Self { asks, urgent, stop, log }
     }
 
-    /// The next request that is there already.
+    /// The next request that is there already, unless the Raft log is full.
     pub(super) fn next_ask(&mut self) -> Option<Request> {
-        self.asks.try_recv().ok()
+        self.log.admits_requests().then(|| self.asks.try_recv().ok())?
     }
 
     /// The next one that does not wait for others.
@@ -64,9 +70,11 @@ impl<B: Backend> Driver<B> {
         }
         let moments = [self.timers.nearest(), self.durable.deadline(), self.callers.reads_due(), self.removed_due()];
         let deadline = moments.into_iter().flatten().min();
-        let takes_asks = self.durable.takes_proposals();
-        let Queues { asks, urgent, stop } = &mut self.queues;
+        let (takes_asks, has_room) = (self.durable.takes_proposals(), self.log_has_room());
+        let Queues { asks, urgent, stop, log } = &mut self.queues;
         let (lines, arrivals) = (&mut self.durable.lines, self.line.arrivals());
+        arrivals.admit_entries(has_room);
+        let admits_requests = log.admits_requests();
         // In the order of their importance.
         let wake = tokio::select! {
             biased;
@@ -75,8 +83,9 @@ impl<B: Backend> Driver<B> {
             _ = stop => Wake::Stop,
             ask = urgent.recv() => ask.map_or(Wake::Stop, Wake::Urgent),
             Some(incoming) = arrivals.recv() => Wake::Arrived(incoming),
+            result = log.read_result() => Wake::EntriesRead(result),
             Some(carried) = lines.snapshot_workers.carried.recv() => Wake::Carried(carried),
-            ask = asks.recv(), if takes_asks => ask.map_or(Wake::Stop, Wake::Asks),
+            ask = asks.recv(), if takes_asks && admits_requests => ask.map_or(Wake::Stop, Wake::Asks),
             () = send(&lines.log, &mut self.durable.outgoing), if !takes_asks => Wake::Sent,
             () = self.timers.alarm.until(deadline) => Wake::Time,
         };

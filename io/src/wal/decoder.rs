@@ -75,6 +75,11 @@ impl<F: File> Decoder<F> {
         Self { sources, crc: 0, offset: 0, record_offset: 0 }
     }
 
+    /// Reads one file from a record boundary on, at which the running checksum was `crc`.
+    pub(crate) fn resume(source: Source<F>, offset: u64, crc: u32) -> Self {
+        Self { sources: VecDeque::from([Source { next: offset, ..source }]), crc, offset, record_offset: offset }
+    }
+
     /// End of the last good frame of the file being read; at the end of everything, of the last file.
     pub(crate) const fn offset(&self) -> u64 {
         self.offset

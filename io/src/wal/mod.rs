@@ -12,16 +12,18 @@
 //! * A file is released only after the snapshot mark that makes it dispensable is durable.
 //!
 //! Reading order: `record` (bytes), `entry` (what they carry), `segment` (files), `decoder`, `recover`, `repair`, `space`, then
-//! `writer` (the active part).
+//! `writer` (the active part) and `reader` (evicted entries).
 
 mod decoder;
 pub mod entry;
 mod error;
 pub mod fuzz;
 pub(crate) mod fuzz_log;
+mod reader;
 pub mod record;
 mod recover;
 mod repair;
+mod replayed;
 mod segment;
 mod space;
 mod writer;
@@ -36,7 +38,8 @@ use detcd_core::raft::{HardState, LogPosition, Sync, Write};
 
 pub use entry::{Metadata, SnapshotRecord};
 pub use error::{DecodeError, DecodeErrorKind, WalError};
-pub use recover::{AppliedFloor, Opened, Recovered, marks, marks_from, read, read_newest};
+pub use reader::{EntryReader, SCAN_BYTES};
+pub use recover::{AppliedFloor, Opened, Recovered, marks, marks_from, read, read_newest, read_within};
 pub use repair::{Repaired, repair};
 pub use segment::{DiskSpace, Name, SEGMENT_BYTES, names, purge, purge_one};
 pub use writer::{Batch, Report, Writer};

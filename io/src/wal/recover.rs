@@ -10,13 +10,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use detcd_core::ids::{Index, MemberId, Term};
-use detcd_core::raft::{Entry, HardState, LogPosition};
+use detcd_core::raft::{Entry, EntryKind, EvictedEntries, HardState, LogPosition};
 
 use super::decoder::{Decoder, Source};
 use super::entry::{self, Metadata, SnapshotRecord};
 use super::error::{DecodeError, DecodeErrorKind, WalError};
 use super::record::{FRAME_HEAD_BYTES, Kind, Record};
 use super::repair::{keep_copy, repair};
+use super::replayed::ReplayedEntries;
 use super::segment::{Name, Segment, names, select};
 use super::{End, Options, Wal, parent};
 use crate::disk::{Access, Disk, File};
@@ -30,8 +31,35 @@ pub struct Recovered {
     pub metadata: Metadata,
     /// The newest hard state.
     pub hard_state: HardState,
-    /// The entries after the mark that reading started from, without a gap.
+    /// The oldest entries after the mark that reading started from, if the memory limit did not hold all of them.
+    pub evicted: EvictedEntries,
+    /// The entries after those, without a gap.
     pub entries: Vec<Entry>,
+}
+
+impl Recovered {
+    /// The position of the last entry, or `base`, from which the WAL was read, if there is none.
+    #[must_use]
+    pub fn last(&self, base: LogPosition) -> LogPosition {
+        self.entries.last().map(Entry::mark).or_else(|| self.evicted.last()).unwrap_or(base)
+    }
+
+    /// The term at `index`, if that is `base` or one of the entries.
+    #[must_use]
+    pub fn term_at(&self, base: LogPosition, index: Index) -> Option<Term> {
+        if index <= base.index {
+            return (index == base.index).then_some(base.term);
+        }
+        let resident = || self.entries.binary_search_by_key(&index, |entry| entry.index).ok();
+        self.evicted.range_from(index).map(|range| range.term).or_else(|| Some(self.entries[resident()?].term))
+    }
+
+    /// All configuration changes, oldest first.
+    #[must_use]
+    pub fn changes(&self) -> Vec<Entry> {
+        let resident = self.entries.iter().filter(|entry| entry.kind != EntryKind::Normal);
+        self.evicted.changes().chain(resident).cloned().collect()
+    }
 }
 
 /// A log opened at its newest mark.
@@ -57,7 +85,7 @@ pub struct AppliedFloor {
 impl AppliedFloor {
     /// Holds what was read, from `start` on, against it; nothing more can be read behind `offset` of `file`.
     fn check(self, recovered: &Recovered, start: LogPosition, (file, offset): (&Path, u64)) -> Result<(), WalError> {
-        let last = recovered.entries.last().map_or(start.index, |entry| entry.index);
+        let last = recovered.last(start).index;
         if recovered.metadata.member != self.member || self.applied <= last {
             return Ok(());
         }
@@ -109,12 +137,22 @@ async fn marks_in<D: Disk>(disk: &D, dir: &Path, names: &[Name]) -> Result<Vec<S
 
 /// Reads a log from `start` on without locking or changing it; a cut-off last write is passed over.
 pub async fn read<D: Disk>(disk: &D, dir: &Path, start: LogPosition) -> Result<Recovered, WalError> {
-    read_from(disk, dir, start).await.map(|(recovered, _)| recovered)
+    read_within(disk, dir, start, u64::MAX).await
 }
 
-/// The same from its newest mark on. If that is `believed`, which may be wrong, the log is read once.
+/// Like [`read`], but evicts all except the newest `resident_bytes_max` of entries.
+pub async fn read_within<D: Disk>(
+    disk: &D,
+    dir: &Path,
+    start: LogPosition,
+    resident_bytes_max: u64,
+) -> Result<Recovered, WalError> {
+    read_from(disk, dir, start, resident_bytes_max).await.map(|(recovered, _)| recovered)
+}
+
+/// Like [`read`], from the newest mark on. If that is `believed`, which may be wrong, the log is read once.
 pub async fn read_newest<D: Disk>(disk: &D, dir: &Path, believed: LogPosition) -> Result<Recovered, WalError> {
-    if let Ok((recovered, newest)) = read_from(disk, dir, believed).await
+    if let Ok((recovered, newest)) = read_from(disk, dir, believed, u64::MAX).await
         && newest == Some(believed)
     {
         return Ok(recovered);
@@ -128,11 +166,12 @@ async fn read_from<D: Disk>(
     disk: &D,
     dir: &Path,
     start: LogPosition,
+    resident_bytes_max: u64,
 ) -> Result<(Recovered, Option<LogPosition>), WalError> {
     let names = names(disk, dir).await?;
     let selected = select(dir, &names, start.index)?;
     let mut decoder = Decoder::new(sources(&segments(disk, dir, selected, Mode::Read).await?).await?);
-    let mut replay = Replay::new(start);
+    let mut replay = Replay::new(start, resident_bytes_max);
     match replay.run(&mut decoder).await {
         Err(error) if !error.is_repairable() => return Err(error),
         Ok(()) | Err(_) => {}
@@ -148,7 +187,7 @@ impl<D: Disk> Wal<D> {
         if !mutated!(NamesNotSettled) {
             settle(&disk, &options.dir).await?;
         }
-        Self::open_above(disk, options, start, None).await
+        Self::open_above(disk, options, start, None, u64::MAX).await
     }
 
     /// The same for a log that reaches `floor`.
@@ -157,8 +196,9 @@ impl<D: Disk> Wal<D> {
         options: Options,
         start: LogPosition,
         floor: Option<AppliedFloor>,
+        resident_bytes_max: u64,
     ) -> Result<(Self, Recovered), WalError> {
-        let (wal, recovered, _) = Self::replayed(disk, options, start).await?;
+        let (wal, recovered, _) = Self::replayed(disk, options, start, resident_bytes_max).await?;
         wal.expect_floor(&recovered, start, floor)?;
         wal.clear_tail().await?;
         Ok((wal, recovered))
@@ -184,11 +224,23 @@ impl<D: Disk> Wal<D> {
         believed: LogPosition,
         floor: Option<AppliedFloor>,
     ) -> Result<Opened<D>, WalError> {
+        Self::open_newest_within(disk, options, believed, floor, u64::MAX).await
+    }
+
+    /// Like [`Wal::open_newest`], but evicts all except the newest `resident_bytes_max` of entries.
+    pub async fn open_newest_within(
+        disk: D,
+        options: Options,
+        believed: LogPosition,
+        floor: Option<AppliedFloor>,
+        resident_bytes_max: u64,
+    ) -> Result<Opened<D>, WalError> {
         if !mutated!(NamesNotSettled) {
             settle(&disk, &options.dir).await?;
         }
         // Whatever is wrong is wrong again below, where it is told as it should be: nothing was changed yet.
-        if let Ok((wal, recovered, newest)) = Self::replayed(disk.clone(), options.clone(), believed).await
+        if let Ok((wal, recovered, newest)) =
+            Self::replayed(disk.clone(), options.clone(), believed, resident_bytes_max).await
             && newest == Some(believed)
         {
             wal.expect_floor(&recovered, believed, floor)?;
@@ -196,7 +248,7 @@ impl<D: Disk> Wal<D> {
             return Ok(Opened { wal, recovered, mark: believed });
         }
         let newest = marks(&disk, &options.dir).await?.last().map_or(LogPosition::ZERO, |marked| marked.mark);
-        let (wal, recovered) = Self::open_repairing(disk, options, newest, floor).await?;
+        let (wal, recovered) = Self::open_repairing_within(disk, options, newest, floor, resident_bytes_max).await?;
         Ok(Opened { wal, recovered, mark: newest })
     }
 
@@ -205,12 +257,13 @@ impl<D: Disk> Wal<D> {
         disk: D,
         options: Options,
         start: LogPosition,
+        resident_bytes_max: u64,
     ) -> Result<(Self, Recovered, Option<LogPosition>), WalError> {
         let names = names(&disk, &options.dir).await?;
         let selected = select(&options.dir, &names, start.index)?;
         let segments = segments(&disk, &options.dir, selected, Mode::Write).await?;
         let mut decoder = Decoder::new(sources(&segments).await?);
-        let mut replay = Replay::new(start);
+        let mut replay = Replay::new(start, resident_bytes_max);
         replay.run(&mut decoder).await?;
         let (offset, crc) = (decoder.offset(), decoder.crc());
         let newest = replay.newest();
@@ -231,14 +284,28 @@ impl<D: Disk> Wal<D> {
         start: LogPosition,
         floor: Option<AppliedFloor>,
     ) -> Result<(Self, Recovered), WalError> {
-        match Self::open_above(disk.clone(), options.clone(), start, floor).await {
+        Self::open_repairing_within(disk, options, start, floor, u64::MAX).await
+    }
+
+    async fn open_repairing_within(
+        disk: D,
+        options: Options,
+        start: LogPosition,
+        floor: Option<AppliedFloor>,
+        resident_bytes_max: u64,
+    ) -> Result<(Self, Recovered), WalError> {
+        match Self::open_above(disk.clone(), options.clone(), start, floor, resident_bytes_max).await {
             Err(WalError::Damaged(error)) if error.kind.is_repairable() => {
                 tracing::warn!(%error, "the WAL ends in an unfinished write");
                 if let Some(floor) = floor.filter(|_| !mutated!(RottenEndCut)) {
-                    floor.check(&read(&disk, &options.dir, start).await?, start, (&error.file, error.offset))?;
+                    floor.check(
+                        &read_within(&disk, &options.dir, start, 0).await?,
+                        start,
+                        (&error.file, error.offset),
+                    )?;
                 }
                 repair(&disk, &options.dir).await?;
-                Self::open_above(disk, options, start, floor).await
+                Self::open_above(disk, options, start, floor, resident_bytes_max).await
             }
             done => done,
         }
@@ -347,7 +414,7 @@ struct Replay {
     is_start_found: bool,
     metadata: Option<Metadata>,
     hard_state: HardState,
-    entries: Vec<Entry>,
+    entries: ReplayedEntries,
     marks: Vec<LogPosition>,
     /// The last entry that was passed over because it stands at the start or before it.
     before: Option<LogPosition>,
@@ -355,14 +422,14 @@ struct Replay {
 }
 
 impl Replay {
-    const fn new(start: LogPosition) -> Self {
+    fn new(start: LogPosition, resident_bytes_max: u64) -> Self {
         let hard_state = HardState { term: Term(0), vote: None, commit: Index::ZERO };
         Self {
             start,
             is_start_found: false,
             metadata: None,
             hard_state,
-            entries: Vec::new(),
+            entries: ReplayedEntries::new(start.index, resident_bytes_max),
             marks: Vec::new(),
             before: None,
             last: Index::ZERO,
@@ -425,14 +492,7 @@ impl Replay {
             self.entries.clear();
             return Ok(());
         }
-        let place = entry.index.distance_from(self.start.index) - 1;
-        if place > self.entries.len() as u64 {
-            let last = self.start.index.plus(self.entries.len() as u64);
-            return Err(DecodeErrorKind::Gap { index: entry.index.0, last: last.0 });
-        }
-        self.entries.truncate(place as usize);
-        self.entries.push(entry);
-        Ok(())
+        self.entries.put(entry)
     }
 
     /// The newest mark that was read and whose entry is known to be committed.
@@ -449,7 +509,8 @@ impl Replay {
         if !self.is_start_found {
             return Err(WalError::SnapshotNotFound { dir: dir.to_owned(), index: self.start.index.0 });
         }
-        Ok((Recovered { metadata, hard_state: self.hard_state, entries: self.entries }, self.last))
+        let (evicted, entries) = self.entries.finish();
+        Ok((Recovered { metadata, hard_state: self.hard_state, evicted, entries }, self.last))
     }
 }
 

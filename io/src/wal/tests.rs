@@ -107,7 +107,8 @@ fn what_was_synced_is_read_back_and_what_was_not_is_not() {
     drop(wal);
     let recovered = reopen(&disk, 4096, LogPosition::ZERO).unwrap();
     let entries = vec![entry(1, "a"), entry(2, "")];
-    assert_eq!(recovered, Recovered { metadata: METADATA, hard_state: state(1, 1), entries });
+    let evicted = detcd_core::raft::EvictedEntries::default();
+    assert_eq!(recovered, Recovered { metadata: METADATA, hard_state: state(1, 1), evicted, entries });
 }
 
 #[test]

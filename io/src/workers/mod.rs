@@ -6,5 +6,6 @@ pub mod compact;
 pub mod defragment;
 pub mod install_snapshot;
 pub mod leases;
+pub mod read_entries;
 pub mod replay;
 pub mod send_snapshot;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use detcd_io::fault::Fault;
 use detcd_io::limits;
+use detcd_io::memory::Consumer;
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::etcdserverpb::kv_server::Kv as _;
 use detcd_proto::etcdserverpb::maintenance_server::Maintenance as _;
@@ -67,6 +68,28 @@ async fn a_put_is_answered_after_the_sync_that_covers_it() {
     for (number, put) in others.into_iter().enumerate() {
         put.await.unwrap().unwrap();
         assert!(world.disk.has_durable(value(number + 1).as_bytes()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn proposals_wait_while_a_quarter_of_the_raft_log_share_is_not_durable() {
+    const VALUE_BYTES: usize = 1 << 20;
+    let world = World::new();
+    let life = world.live().await;
+    let memory = life.member.driver().memory();
+    let pinned_max = memory.limit(Consumer::RaftLog) / 4;
+    settle().await;
+    world.disk.close();
+    let puts: Vec<_> = (0..pinned_max / VALUE_BYTES + 4).map(|_| life.put(vec![7; VALUE_BYTES])).collect();
+    settle().await;
+    let used = memory.used(Consumer::RaftLog);
+    assert!((pinned_max..pinned_max + VALUE_BYTES + 4096).contains(&used), "{used} bytes");
+    for put in puts {
+        while !put.is_finished() {
+            world.disk.let_one_pass();
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        put.await.unwrap().unwrap();
     }
 }
 

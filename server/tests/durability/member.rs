@@ -108,7 +108,7 @@ pub(crate) struct Life {
 }
 
 fn config() -> Config {
-    let words = ["--name=a", "--data-dir=d"].map(str::to_owned);
+    let words = ["--name=a", "--data-dir=d", "--memory-budget=512MiB"].map(str::to_owned);
     let outcome = config::read(&words, &[], |_| unreachable!("no file is named"));
     match outcome.result.unwrap() {
         config::Request::Start(config) => *config,
@@ -137,10 +137,12 @@ impl World {
         let alone = Peers::alone(booted.metadata.cluster, booted.metadata.member);
         let surroundings =
             Surroundings { entropy: Entropy::seeded(1), wall_millis: 0, peers: alone, forward: Arc::new(NoMembers) };
-        let Assembled { driver, writer, committer, member, stop, claim, .. } = assemble(booted, &config, surroundings);
+        let Assembled { driver, writer, committer, snapshot_workers, member, stop, claim, .. } =
+            assemble(booted, &config, surroundings);
         let (release, released) = oneshot::channel();
         tokio::spawn(writer.run());
         tokio::spawn(committer.run());
+        tokio::spawn(snapshot_workers.entry_reader.run());
         let driver = tokio::spawn(async move {
             let _claim = claim;
             released.await.unwrap();

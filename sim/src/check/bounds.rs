@@ -1,5 +1,7 @@
 //! Nothing grows beyond its bound, whoever is slow: the disk, or a client that does not read.
 
+pub mod raft_log;
+
 use detcd_core::raft::Limits;
 use detcd_io::limits;
 

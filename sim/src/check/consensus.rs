@@ -38,8 +38,8 @@ struct Inner {
     /// Votes that were on the disk, by their voters and terms.
     votes: BTreeMap<(MemberId, Term), MemberId>,
     roster: Roster,
-    /// What every place that ever was stands for.
-    digests: BTreeMap<LogPosition, u64>,
+    /// The digest and the entry of every position, recorded before the entry reached a WAL: members evict theirs.
+    digests: BTreeMap<LogPosition, (u64, Entry)>,
     leaderships: Vec<Leadership>,
     committed: Vec<Entry>,
     /// The digest of each of them.
@@ -275,7 +275,7 @@ impl Inner {
     /// Whether a member has the whole log of another one on its disk.
     fn has_all_of(&self, member: MemberId, other: &Seen) -> bool {
         let (last, whole) = (other.last(), other.log.back().map(|(_, digest)| *digest));
-        let digest = whole.or_else(|| self.digests.get(&other.base).copied()).unwrap_or_default();
+        let digest = whole.or_else(|| self.digests.get(&other.base).map(|(digest, _)| *digest)).unwrap_or_default();
         self.members.get(&member).is_some_and(|seen| seen.holds(last, digest))
     }
 
@@ -433,7 +433,8 @@ impl Inner {
         let base = log.base();
         if seen.is_new() || seen.base.index < base.index && seen.term_at(base.index) != Some(base.term) {
             let committed = base.index.0.checked_sub(1).and_then(|at| self.committed_digests.get(at as usize));
-            if base != LogPosition::ZERO && self.digests.get(&base).is_none_or(|digest| Some(digest) != committed) {
+            if base != LogPosition::ZERO && self.digests.get(&base).is_none_or(|(digest, _)| Some(digest) != committed)
+            {
                 return Err(format!("its log begins at {base}, which nobody committed"));
             }
             seen.log.clear();
@@ -461,13 +462,14 @@ impl Inner {
         }
         let mut digest = match seen.log.back() {
             Some((_, digest)) => *digest,
-            None => self.digests.get(&seen.base).copied().unwrap_or_default(),
+            None => self.digests.get(&seen.base).map_or(0, |(digest, _)| *digest),
         };
         while agreed < last.index {
             agreed = agreed.next();
-            let entry = log.entry(agreed).ok_or("its log has a gap")?;
-            digest = mix(digest, entry);
-            if *self.digests.entry(entry.mark()).or_insert(digest) != digest {
+            let evicted = || Some(&self.digests.get(&LogPosition::new(agreed, log.term_at(agreed)?))?.1);
+            let entry = log.entry(agreed).or_else(evicted).ok_or("its log has a gap")?.clone();
+            digest = mix(digest, &entry);
+            if self.digests.entry(entry.mark()).or_insert_with(|| (digest, entry.clone())).0 != digest {
                 return Err(format!("another log holds {} and something else there or before", entry.mark()));
             }
             seen.log.push_back((entry.term, digest));
@@ -514,7 +516,8 @@ impl Inner {
                 Some(other) if *other == digest => {}
                 Some(_) => return Err(format!("commits another entry at {index} than was committed there")),
                 None if self.committed.len() as u64 + 1 == index.0 => {
-                    let entry = raft.log().entry(index).expect("it was just taken over");
+                    let (_, entry) =
+                        &self.digests[&LogPosition::new(index, seen.term_at(index).expect("it has a digest"))];
                     self.roster.on_committed(entry)?;
                     self.committed.push(entry.clone());
                     self.committed_digests.push(digest);

@@ -15,6 +15,7 @@ use madsim::runtime::NodeHandle;
 use super::forward::SimForward;
 use super::net::Net;
 use crate::check::Violation;
+use crate::check::bounds::raft_log::RaftLogOracle;
 use crate::check::consensus::{Eye, Ledger};
 use crate::store::SimBackend;
 
@@ -121,7 +122,8 @@ impl NodeConfig {
         node: &NodeHandle,
     ) -> Driver<B> {
         self.net.house(self.place, member.clone(), node.clone());
-        driver.with_probe(Arc::new(Eye::new(self.place, self.ledger.clone())))
+        let eye = Arc::new(Eye::new(self.place, self.ledger.clone()));
+        driver.with_probe(RaftLogOracle::before(eye, member.driver().memory()))
     }
 
     /// The first thing that members did and must not do.

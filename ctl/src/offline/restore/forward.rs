@@ -19,9 +19,16 @@ use crate::output::note;
 pub(super) fn forward(backup: &Source, log: &Path, revision: i64, scratch: &Path) -> Result<Source, ToolError> {
     let store = load(lmdb_copy::copy(backup, scratch)?)?;
     if store.current() < revision {
-        let Recovered { entries, hard_state, .. } = log_behind(&store, log)?;
-        now(replay(&store, entries, revision))?;
-        if hard_state.commit < store.applied().index && store.membership().iter().len() > 1 {
+        let recovered = log_behind(&store, log)?;
+        let mut reader = wal::EntryReader::new(RealDisk::default(), log);
+        while store.current() < revision {
+            let entries = now(reader.batch_after(&recovered, store.applied().index))?;
+            if entries.is_empty() {
+                break;
+            }
+            now(replay(&store, entries, revision))?;
+        }
+        if recovered.hard_state.commit < store.applied().index && store.membership().iter().len() > 1 {
             note(
                 "Note: the last entries were not known to be committed; if this member was cut off, take another one's log",
             );
@@ -42,13 +49,12 @@ fn log_behind(store: &Store<Lmdb>, log: &Path) -> Result<Recovered, ToolError> {
         );
         return Err(refused(log, cause));
     };
-    let mut read = now(wal::read(&disk, log, start))?;
+    let read = now(wal::read_within(&disk, log, start, wal::SCAN_BYTES))?;
     let membership = store.membership();
     let is_known = membership.iter().len() == 0 || membership.get(read.metadata.member).is_some();
-    if !is_known || start != end && read.entries.iter().all(|entry| entry.mark() != end) {
+    if !is_known || read.term_at(start, end.index) != Some(end.term) {
         let cause = "the log does not go on from this backup: take that of a member that was in the cluster when the backup was made";
         return Err(refused(log, cause.to_owned()));
     }
-    read.entries.retain(|entry| end.index < entry.index);
     Ok(read)
 }

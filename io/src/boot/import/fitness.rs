@@ -45,8 +45,8 @@ pub(super) async fn check<D: Disk>(disk: &D, start: &Start, source: &Source<D::F
         return Err(unbuilt("a database without a term, as etcd wrote it before 3.5,").into());
     }
     let base = newest_mark(disk, places).await?;
-    let recovered = wal::read(disk, &places.wal_dir, base).await?;
-    check_applied(applied, base, &recovered.entries).map_err(|cause| source.unfit(cause))?;
+    let recovered = wal::read_within(disk, &places.wal_dir, base, wal::SCAN_BYTES).await?;
+    check_applied(applied, base, &recovered).map_err(|cause| source.unfit(cause))?;
     let own = recovered.metadata.member;
     if source.row(Bucket::MembersRemoved, own.to_string().as_bytes()).await?.is_some() {
         return Err(StartRefusal::Removed.into());
@@ -55,20 +55,24 @@ pub(super) async fn check<D: Disk>(disk: &D, start: &Start, source: &Source<D::F
     membership.limit_learners(asked.learners_max);
     let before = membership.clone();
     let mut is_named = before.get(own).is_some();
-    for entry in recovered.entries.iter().filter(|entry| applied.index < entry.index) {
-        if let Some(what) = on_entry(entry, &mut membership) {
-            return Err(unbuilt(&format!("{what} (entry {} of its log)", entry.index)).into());
+    let (mut checked, last) = (applied.index, recovered.last(base).index);
+    let mut reader = wal::EntryReader::new(disk.clone(), &places.wal_dir);
+    while checked < last {
+        for entry in reader.batch_after(&recovered, checked).await? {
+            if let Some(what) = on_entry(&entry, &mut membership) {
+                return Err(unbuilt(&format!("{what} (entry {} of its log)", entry.index)).into());
+            }
+            is_named |= membership.get(own).is_some();
+            checked = entry.index;
         }
-        is_named |= membership.get(own).is_some();
     }
     if !is_named {
         return Err(source.unfit(format!("the log is of member {own}, which the database does not name")).into());
     }
     if asked.recovery == Recovery::ForceNewCluster {
-        let last = recovered.entries.last().map_or(base, Entry::mark).index;
         force_new_cluster::check_reach(last, applied.index).map_err(|cause| source.unfit(cause))?;
         let known = recovered.hard_state.commit.max(applied.index);
-        let (_, after) = force_new_cluster::keep(&recovered.entries, (own, known), (applied.index, before))?;
+        let (_, after) = force_new_cluster::keep(&recovered.changes(), (own, known), (applied.index, before))?;
         if after.get(own).is_none() {
             return Err(source.unfit(force_new_cluster::not_alone(own)).into());
         }

@@ -10,6 +10,7 @@ mod leadership;
 mod learner;
 mod leases;
 mod load;
+mod log_memory;
 mod removal;
 mod slow;
 mod snapshot;
