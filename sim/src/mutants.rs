@@ -104,6 +104,7 @@ mod with {
         (Mutant::Io(io::Mutant::SyncErrorIgnored), "the error of a sync is passed over"),
         (Mutant::Io(io::Mutant::SyncErrorRetried), "a failed sync is tried again on clean pages"),
         (Mutant::Io(io::Mutant::CutWithoutDirSync), "the directory is not synced after a log file's rename"),
+        (Mutant::Io(io::Mutant::WalWriteNotAllocated), "a WAL write crosses the allocated space on a full disk"),
         (Mutant::Io(io::Mutant::StoreNameNotSynced), "the directory of the store is not synced"),
         (Mutant::Io(io::Mutant::TornTailAccepted), "a torn record at the log's end is taken"),
         (Mutant::Io(io::Mutant::RottenEndCut), "a log that has rotted is cut like one with a torn end"),
