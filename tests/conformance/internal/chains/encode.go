@@ -9,7 +9,6 @@ import (
 	"crypto/rsa"
 	"crypto/x509"
 	"encoding/asn1"
-	"math/big"
 	"slices"
 	"sync"
 
@@ -122,10 +121,10 @@ func (t *template) encode(issuer *template) []byte {
 
 func (t *template) algorithm(signer crypto.Signer) ([]byte, crypto.SignerOpts) {
 	hash := t.hash
-	switch key := signer.(type) {
-	case ed25519.PrivateKey:
+	switch key := signer.Public().(type) {
+	case ed25519.PublicKey:
 		return sequence(oid(1, 3, 101, 112)), crypto.Hash(0)
-	case *rsa.PrivateKey:
+	case *rsa.PublicKey:
 		arc := map[crypto.Hash]int{crypto.SHA256: 1, crypto.SHA384: 2, crypto.SHA512: 3}[hash]
 		salt := hash.Size() + t.saltLength
 		if t.pss && arc != 0 && key.Size() >= hash.Size()+salt+2 {
@@ -162,24 +161,4 @@ var keys = map[string]func() crypto.Signer{
 
 func ecKey(curve elliptic.Curve) func() crypto.Signer {
 	return sync.OnceValue(func() crypto.Signer { return must(ecdsa.GenerateKey(curve, rand.Reader)) })
-}
-
-// rsaKey builds large keys from many small primes, which takes milliseconds instead of minutes.
-func rsaKey(bits, primes, exponent int) func() crypto.Signer {
-	return sync.OnceValue(func() crypto.Signer {
-		one, e := big.NewInt(1), big.NewInt(int64(exponent))
-		key := &rsa.PrivateKey{PublicKey: rsa.PublicKey{N: big.NewInt(1), E: exponent}}
-		totient := big.NewInt(1)
-		for attempt := 0; len(key.Primes) < primes; attempt++ {
-			prime := must(rand.Prime(rand.Reader, (bits-key.N.BitLen())/(primes-len(key.Primes))+attempt%2))
-			less, product := new(big.Int).Sub(prime, one), new(big.Int).Mul(key.N, prime)
-			if new(big.Int).Mod(less, e).Sign() != 0 && (len(key.Primes) < primes-1 || product.BitLen() == bits) {
-				key.N, key.Primes = product, append(key.Primes, prime)
-				totient.Mul(totient, less)
-			}
-		}
-		key.D = new(big.Int).ModInverse(e, totient)
-		key.Precompute()
-		return key
-	})
 }
