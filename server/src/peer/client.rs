@@ -64,7 +64,10 @@ pub(super) fn refusal(status: StatusCode, text: &str) -> io::Error {
 /// The error for a TLS connection that ends before its first response.
 fn closed_after_handshake(error: &hyper::Error) -> io::Error {
     let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
-    let cause = causes.find_map(|cause| cause.downcast_ref::<io::Error>()).map_or_else(|| error.to_string(), describe);
+    // An alert that arrives before the request is sent is lost, and the peer address check sends none.
+    let alert = causes.find_map(|cause| cause.downcast_ref::<io::Error>());
+    let alert = alert.filter(|cause| cause.kind() == io::ErrorKind::InvalidData);
+    let cause = alert.map_or_else(|| "the peer may have rejected our certificate; see its log".to_owned(), describe);
     io::Error::other(Rejected(format!("connection closed after the TLS handshake: {cause}")))
 }
 
