@@ -4,6 +4,7 @@
 //! authenticates only itself, and a trusted CA's validity, path length, key usages and name constraints all apply.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 
 use x509_parser::oid_registry::Oid;
 
@@ -121,12 +122,9 @@ impl Search<'_> {
 
 /// The distinct certificates whose subject is the child's issuer. Key identifiers only decide the order.
 fn issuers<'a>(pool: &'a [Certificate], child: &Certificate) -> impl Iterator<Item = &'a Certificate> + use<'a> {
-    let mut found: Vec<&Certificate> = Vec::new();
-    for candidate in pool.iter().filter(|candidate| candidate.subject.der == child.issuer.der) {
-        if found.iter().all(|other| other.der != candidate.der) {
-            found.push(candidate);
-        }
-    }
+    let mut seen = BTreeSet::new();
+    let mut found: Vec<_> =
+        pool.iter().filter(|one| one.subject.der == child.issuer.der && seen.insert(&one.der)).collect();
     let wanted = &child.extensions.authority_key_id;
     found.sort_by_key(|candidate| {
         let id = &candidate.extensions.subject_key_id;
