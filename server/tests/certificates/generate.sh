@@ -40,4 +40,9 @@ issue wildcard root ca $leaf 'subjectAltName=DNS:*.etcd' && keep wildcard
 issue any-usage root ca $leaf extendedKeyUsage=anyExtendedKeyUsage && keep any-usage
 MASK=MASK:0x800 issue bmp root ca $leaf && keep bmp
 KEY=rsa:2560 issue rsa2560 root ca $leaf $here && keep rsa2560
+issue extensions extensions ca $ca,pathlen:1 keyUsage=critical,keyCertSign extendedKeyUsage=clientAuth \
+  'subjectAltName=DNS:a.etcd,IP:::1,email:a@b.etcd,URI:https://a@b.etcd:1/%20' certificatePolicies=1.2.3 \
+  'nameConstraints=permitted;DNS:.etcd,permitted;email:a@b.etcd,excluded;IP:10.0.0.0/255.0.0.0,excluded;URI:c.etcd' \
+  policyMappings=1.2.3:1.2.4 policyConstraints=requireExplicitPolicy:0 inhibitAnyPolicy=1 \
+  crlDistributionPoints=URI:http://etcd/ 'authorityInfoAccess=OCSP;URI:http://etcd/' && keep extensions
 cat ca.crt pinned.crt pathlen0.crt p521.crt >"$out/trusted.crt"

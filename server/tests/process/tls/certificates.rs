@@ -15,6 +15,7 @@ use rustls::client::danger::ServerCertVerifier as _;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::danger::ClientCertVerifier as _;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, HandshakeKind, NamedGroup};
 use tempfile::TempDir;
@@ -213,6 +214,24 @@ async fn the_first_key_share_of_a_client_is_used_without_a_hello_retry_request()
         let connection = stream.get_ref().1;
         assert_eq!(connection.negotiated_key_exchange_group().unwrap().name(), expected);
         assert_eq!(connection.handshake_kind(), Some(HandshakeKind::Full));
+    }
+}
+
+/// The parser reads unauthenticated input, and a panic would abort the member.
+#[test]
+fn a_damaged_certificate_is_refused_without_a_panic() {
+    let trusted = Some(fixture("trusted.crt").into());
+    let (verifier, _) = Verifier::new(&detcd_server::config::tls::PortTls { trusted, ..Default::default() }).unwrap();
+    let is_valid = |der: &[u8]| verifier.verify_client_cert(&der.into(), &[], UnixTime::now()).is_ok();
+    let intact = CertificateDer::from_pem_file(fixture("extensions.pem")).unwrap();
+    assert!(is_valid(&intact));
+    for position in 0..intact.len() {
+        assert!(!is_valid(&intact[..position]));
+        for byte in [0, 0x80, 0xFF, intact[position] ^ 1].into_iter().filter(|byte| *byte != intact[position]) {
+            let mut damaged = intact.to_vec();
+            damaged[position] = byte;
+            assert!(!is_valid(&damaged), "byte {position} set to {byte}");
+        }
     }
 }
 
