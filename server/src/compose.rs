@@ -110,6 +110,8 @@ pub struct Surroundings {
     pub peers: Peers,
     /// What asks other members' services.
     pub forward: Arc<dyn MemberClient>,
+    /// The memory budget, which the peer transport shares.
+    pub memory: MemoryBudget,
 }
 
 /// Puts a member together from what boot made.
@@ -119,7 +121,7 @@ pub fn assemble<D: Disk, B: Backend>(
     config: &Config,
     surroundings: Surroundings,
 ) -> Assembled<D, B> {
-    let Surroundings { mut entropy, wall_millis, peers, forward } = surroundings;
+    let Surroundings { mut entropy, wall_millis, peers, forward, memory } = surroundings;
     let (log, batches) = mpsc::channel(limits::LOG_BATCHES_MAX);
     let (reporter, reports) = mpsc::channel(limits::COMPLETIONS_MAX);
     let (jobs, job_queue) = mpsc::channel(JOBS_MAX);
@@ -142,7 +144,7 @@ pub fn assemble<D: Disk, B: Backend>(
     booted.store.stats().slow.expect(config.warnings.apply);
     let (entry_reader, entry_reads) = EntryReadWorker::new(booted.wal.disk().clone(), booted.wal.dir());
     let (driver, handle) = Driver::new(Parts {
-        settings: driving(config, &booted, wall_millis),
+        settings: driving(config, &booted, wall_millis, memory),
         raft: booted.raft,
         store: booted.store.clone(),
         lines: WorkerQueues { log, reports, jobs, completions, snapshot_workers: worker_queues },
@@ -210,7 +212,12 @@ fn snapshot_workers<D: Disk, B: Backend>(
     (SnapshotWorkers { copier, installer, snapshot_sender, entry_reader }, copies)
 }
 
-fn driving<D: Disk, B: Backend>(config: &Config, booted: &Booted<D, B>, wall_millis: u64) -> Settings {
+fn driving<D: Disk, B: Backend>(
+    config: &Config,
+    booted: &Booted<D, B>,
+    wall_millis: u64,
+    memory: MemoryBudget,
+) -> Settings {
     Settings {
         member: booted.metadata.member,
         tick: config.raft.heartbeat,
@@ -223,7 +230,7 @@ fn driving<D: Disk, B: Backend>(config: &Config, booted: &Booted<D, B>, wall_mil
         catch_up_entries: config.data.catch_up_entries,
         marked: booted.marked,
         wall_millis,
-        memory: MemoryBudget::new(config.limits.memory),
+        memory,
     }
 }
 

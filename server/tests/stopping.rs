@@ -12,6 +12,7 @@ use detcd_io::boot::machine::Machine;
 use detcd_io::disk::RealDisk;
 use detcd_io::driver::Peers;
 use detcd_io::entropy::Entropy;
+use detcd_io::memory::MemoryBudget;
 use detcd_io::peer::{Directory, NoPeers, inbox};
 use detcd_io::store::lmdb::Lmdb;
 use detcd_io::wal::SEGMENT_BYTES;
@@ -46,8 +47,9 @@ async fn assembled(config: &Config) -> Assembled<RealDisk, Lmdb> {
     let (_, arrivals) = inbox();
     let directory = Directory::new(booted.metadata.cluster, booted.metadata.member);
     let peers = Peers { transport: Arc::new(NoPeers), arrivals, directory, first: Vec::new() };
+    let memory = MemoryBudget::new(config.limits.memory);
     let surroundings =
-        Surroundings { entropy: Entropy::seeded(1), wall_millis: 1, peers, forward: Arc::new(NoMembers) };
+        Surroundings { entropy: Entropy::seeded(1), wall_millis: 1, peers, forward: Arc::new(NoMembers), memory };
     assemble(booted, config, surroundings)
 }
 

@@ -10,7 +10,7 @@ use detcd_io::boot::execute::{BootError, Start, boot};
 use detcd_io::driver::Peers;
 use detcd_io::entropy::Entropy;
 use detcd_io::fault::Fault;
-use detcd_io::memory::Consumer;
+use detcd_io::memory::{Consumer, MemoryBudget};
 use detcd_io::peer::snapshot_receiver::receiver;
 use detcd_proto::etcdserverpb::auth_server::AuthServer;
 use detcd_proto::etcdserverpb::cluster_server::ClusterServer;
@@ -210,7 +210,8 @@ pub(crate) async fn live(life: Life, start: Start, mut config: Config, running: 
         None => (Peers::alone(booted.metadata.cluster, booted.metadata.member), Arc::new(NoMembers)),
         Some(seat) => seat.line(booted.metadata, receiver_handle, &booted.others),
     };
-    let surroundings = Surroundings { entropy: Entropy::seeded(seed), wall_millis, peers, forward };
+    let memory = MemoryBudget::new(config.limits.memory);
+    let surroundings = Surroundings { entropy: Entropy::seeded(seed), wall_millis, peers, forward, memory };
     let mut parts = assemble(booted, &config, surroundings);
     parts.driver = match &given.seat {
         None => {

@@ -24,8 +24,10 @@ use detcd_io::clock::wall_millis;
 use detcd_io::disk::RealDisk;
 use detcd_io::driver::Peers;
 use detcd_io::entropy::Entropy;
+use detcd_io::memory::{Consumer, MemoryBudget};
+use detcd_io::peer::limits::ByteLimits;
 use detcd_io::peer::snapshot_receiver::{SnapshotReceiver, receiver};
-use detcd_io::peer::{Directory, Peer, Transport as _, inbox};
+use detcd_io::peer::{Directory, Peer, Transport as _, inbox_within};
 use detcd_io::snap::membership;
 use detcd_io::store::lmdb::Lmdb;
 use detcd_io::wal::SEGMENT_BYTES;
@@ -233,7 +235,9 @@ fn machine() -> Machine {
 fn raft_config(config: &Config) -> raft::Config {
     let ticks = u32::try_from(config.raft.election_ticks).unwrap_or(u32::MAX / 2);
     let election = raft::Delay::between(ticks, ticks * 2 - 1);
-    raft::Config { election, pre_vote: config.raft.pre_vote, ..raft::Config::new(MemberId(0)) }
+    let in_flight_bytes_max = ByteLimits::of_share(config.limits.memory.get(Consumer::Peers)).in_flight as u64;
+    let limits = raft::Limits { in_flight_bytes_max, ..raft::Limits::DEFAULT };
+    raft::Config { election, pre_vote: config.raft.pre_vote, limits, ..raft::Config::new(MemberId(0)) }
 }
 
 fn tell_notices(booted: &Booted<RealDisk, Lmdb>, log: &Log) {
@@ -264,12 +268,14 @@ async fn live_on(
     (counters, began): (Counters, Instant),
 ) -> Result<(Ended<c_int>, Vec<JoinHandle<()>>), Failure> {
     let Ports { clients, monitors, peers, starting, closing_peers, places, dialer } = ports;
-    let (network, receiver, line) = network(config, &booted, &dialer);
+    let memory = MemoryBudget::new(config.limits.memory);
+    let (network, receiver, line) = network(config, &booted, &dialer, memory.clone());
     let surroundings = Surroundings {
         entropy: entropy()?,
         wall_millis: wall_millis(),
         peers: line,
         forward: Arc::new(HttpMemberClient::new(dialer)),
+        memory,
     };
     let parts = assemble(booted, config, surroundings);
     let (tracer, exporter) = tracer(config, closing_peers.subscribe())?.unzip();
@@ -445,8 +451,9 @@ fn network(
     config: &Config,
     booted: &Booted<RealDisk, Lmdb>,
     dialer: &Dialer,
+    memory: MemoryBudget,
 ) -> (Network, SnapshotReceiver<RealDisk>, Peers) {
-    let (inbox, arrivals) = inbox();
+    let (inbox, arrivals) = inbox_within(memory);
     let directory = Directory::new(booted.metadata.cluster, booted.metadata.member);
     let (receiver, receiver_handle) = receiver(*booted.wal.disk(), &config.data.places.snap());
     let store = booted.store.clone();

@@ -14,6 +14,7 @@ use detcd_io::boot::machine::Machine;
 use detcd_io::driver::{Ended, Peers};
 use detcd_io::entropy::Entropy;
 use detcd_io::fault::Fault;
+use detcd_io::memory::MemoryBudget;
 use detcd_io::store::backend::{Backend, Committed, RawRow, Size, Slice, Visit};
 use detcd_io::store::batch::Batch;
 use detcd_io::store::buckets::Bucket;
@@ -109,7 +110,7 @@ pub(crate) struct Life {
 
 fn config() -> Config {
     let words = ["--name=a", "--data-dir=d", "--memory-budget=512MiB"].map(str::to_owned);
-    let outcome = config::read(&words, &[], |_| unreachable!("no file is named"));
+    let outcome = config::read(&words, &[], |_| Err(std::io::ErrorKind::NotFound.into()));
     match outcome.result.unwrap() {
         config::Request::Start(config) => *config,
         other => panic!("{other:?}"),
@@ -135,8 +136,14 @@ impl World {
         };
         let booted = boot(&self.disk, &start, |_| std::future::ready(Ok(self.store.clone()))).await.unwrap();
         let alone = Peers::alone(booted.metadata.cluster, booted.metadata.member);
-        let surroundings =
-            Surroundings { entropy: Entropy::seeded(1), wall_millis: 0, peers: alone, forward: Arc::new(NoMembers) };
+        let memory = MemoryBudget::new(config.limits.memory);
+        let surroundings = Surroundings {
+            entropy: Entropy::seeded(1),
+            wall_millis: 0,
+            peers: alone,
+            forward: Arc::new(NoMembers),
+            memory,
+        };
         let Assembled { driver, writer, committer, snapshot_workers, member, stop, claim, .. } =
             assemble(booted, &config, surroundings);
         let (release, released) = oneshot::channel();
