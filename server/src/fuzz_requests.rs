@@ -168,6 +168,11 @@ impl Drop for Member {
         self.signal.send_replace(Some(nix::libc::SIGTERM));
         // After a panic the member may never stop.
         if let Some(thread) = self.thread.take().filter(|_| !std::thread::panicking()) {
+            let began = Instant::now();
+            while !thread.is_finished() {
+                assert!(began.elapsed() < TIMEOUT, "the member does not stop: a request has leaked its services");
+                std::thread::sleep(IDLE);
+            }
             thread.join().expect("a graceful shutdown");
         }
         let _ = std::fs::remove_dir_all(&self.directory);

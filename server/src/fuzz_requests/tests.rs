@@ -2,14 +2,17 @@
 //!
 //! `INPUTS` sets the number of drawn inputs and `SEED` their seed.
 
+use std::io::{Read as _, Write as _};
+use std::os::unix::net::UnixStream;
 use std::sync::Mutex;
+use std::time::Duration;
 
 use detcd_io::entropy::Entropy;
 use detcd_proto::schema::{Kind, METHODS, Message};
 use detcd_tests::seeds::seeds;
 use prost::encoding::{WireType, encode_key, encode_varint};
 
-use super::wire::find;
+use super::wire::{END_HEADERS, HEADERS as HEADERS_FRAME, PREFACE, SETTINGS, find, frame};
 use super::{Members, TIMEOUT};
 
 /// Text in the response to a seed. It shows that the seed reaches its handler.
@@ -164,6 +167,21 @@ fn nested_txns(member: char, depth: usize) -> [Vec<u8>; 3] {
     ]
 }
 
+/// Closes connections while the member still accepts their streams. If one of those leaks, the member cannot stop.
+fn close_while_streams_begin(members: &Members) {
+    let block = b"\x83\x86\x04\x16/etcdserverpb.KV/Range\x41\x01a\x5f\x10application/grpc";
+    let (mut preface, mut streams) = (PREFACE.to_vec(), Vec::new());
+    frame(&mut preface, (SETTINGS, 0, 0), &[]);
+    (0..100).for_each(|stream| frame(&mut streams, (HEADERS_FRAME, END_HEADERS, 2 * stream + 1), block));
+    for round in 0..100 {
+        let mut socket = UnixStream::connect(members.guarded.directory.join("client")).unwrap();
+        socket.write_all(&preface).unwrap();
+        socket.read_exact(&mut [0; 9]).unwrap();
+        socket.write_all(&streams).unwrap();
+        std::thread::sleep(Duration::from_micros(round * 200));
+    }
+}
+
 #[test]
 fn no_unauthenticated_request_panics_or_stops_a_member() {
     let setting = |name, default| std::env::var(name).map_or(default, |text| text.parse::<u64>().unwrap());
@@ -186,6 +204,7 @@ fn no_unauthenticated_request_panics_or_stops_a_member() {
             assert_no_panic(&input[..100]);
         }
     }
+    close_while_streams_begin(&members);
     let rng = &mut Entropy::seeded(setting("SEED", 1));
     for _ in 0..setting("INPUTS", 1_000) {
         let input = match rng.draw(0, 5) {

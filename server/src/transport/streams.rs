@@ -159,6 +159,15 @@ impl<'a, C: Graceful, U: Future<Output = ()>> ConnectionTask<'a, C, U> {
     }
 }
 
+impl<C, U> Drop for ConnectionTask<'_, C, U> {
+    /// Drops streams that began in the connection's last poll. Each holds a clone of `begun`, so they would leak, and
+    /// with them the services, which a graceful shutdown waits for.
+    fn drop(&mut self) {
+        let streams = std::mem::take(&mut *self.begun.0.lock().unwrap_or_else(PoisonError::into_inner));
+        drop(streams);
+    }
+}
+
 impl<C: Graceful, U: Future<Output = ()>> Future for ConnectionTask<'_, C, U> {
     type Output = C::Output;
 
