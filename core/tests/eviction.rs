@@ -1,4 +1,5 @@
 //! Evicting entries changes where their payloads come from, and nothing that members agree on.
+#![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, VecDeque};
 

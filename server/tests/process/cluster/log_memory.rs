@@ -40,7 +40,7 @@ impl Sampler {
     fn check(self, phase: &str, budget_mib: u64) {
         self.task.abort();
         let peak_mib = self.peak_mib.load(Ordering::Relaxed);
-        println!("{phase}: {peak_mib} MiB");
+        eprintln!("{phase}: {peak_mib} MiB");
         assert!((1..=2 * budget_mib).contains(&peak_mib), "{phase}: {peak_mib} MiB of anonymous memory");
     }
 }

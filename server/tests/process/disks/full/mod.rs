@@ -105,7 +105,7 @@ impl Node {
     }
 
     /// Puts large values, with a compaction after each `compact_every`, until one is refused. Returns their number.
-    async fn put_until_refused(&mut self, key: impl Fn(i64) -> String, compact_every: i64) -> i64 {
+    async fn put_until_refused(&self, key: impl Fn(i64) -> String, compact_every: i64) -> i64 {
         for number in 0..1_000 {
             if let Err(status) = self.kv().put(put(key(number), MEBIBYTE)).await {
                 let cause = status.metadata().get("detcd-cause").map(|cause| cause.to_str().unwrap());
@@ -122,7 +122,7 @@ impl Node {
         panic!("the disk never filled up");
     }
 
-    async fn delete_and_compact(&mut self) {
+    async fn delete_and_compact(&self) {
         let delete = pb::DeleteRangeRequest { key: "k/".into(), range_end: "k0".into(), ..Default::default() };
         self.kv().delete_range(delete).await.unwrap();
         compact(&self.channel, true).await.unwrap();
