@@ -150,6 +150,7 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
         &["core", "io", "server"],
         &[
             "server/src/fuzz_requests.rs",
+            "server/src/fuzz_requests.rs",
             "server/src/log/queue.rs",
             "server/src/log/rotate.rs",
             "server/src/transport/resolver.rs",
