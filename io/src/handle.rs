@@ -10,11 +10,11 @@ use detcd_core::ids::{Index, MemberId, Term, Ticket};
 use detcd_core::raft::{EntryKind, Refusal};
 use detcd_core::reply::{Rejected, Reply};
 use tokio::sync::mpsc::error::TrySendError;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use crate::clock::Instant;
 use crate::gauges::Gauges;
-use crate::memory::MemoryBudget;
+use crate::memory::{Consumer, MemoryBudget};
 use crate::store::compaction::Pin;
 
 /// A request to the driver, with the way back to its caller.
@@ -30,6 +30,8 @@ pub enum Request {
         payload: Bytes,
         /// Only if this member leads in this very term, and never forwarded.
         only_in: Option<Term>,
+        /// Counts a large payload while it is queued, which may be longer than its caller waits.
+        queued: Option<OwnedSemaphorePermit>,
         /// The way back.
         answer: oneshot::Sender<Result<Applied, ProposeError>>,
     },
@@ -138,6 +140,14 @@ pub enum WhenFull {
     Wait,
 }
 
+/// Smaller payloads are bounded by the length of the driver's queue alone.
+const QUEUED_UNIT_BYTES: usize = 2 << 10;
+
+/// Queued payloads may take half of the requests' share.
+fn queued_units_max(memory: &MemoryBudget) -> u32 {
+    u32::try_from(memory.limit(Consumer::Requests) / 2 / QUEUED_UNIT_BYTES).unwrap_or(u32::MAX).max(1)
+}
+
 /// The services' end of the driver's queue.
 #[derive(Clone, Debug)]
 pub struct DriverHandle {
@@ -146,6 +156,8 @@ pub struct DriverHandle {
     gauges: Arc<Gauges>,
     tickets: Arc<RequestIds>,
     memory: MemoryBudget,
+    /// One permit for each [`QUEUED_UNIT_BYTES`] of payloads that may wait in `asks`.
+    queued: Arc<Semaphore>,
 }
 
 impl DriverHandle {
@@ -156,7 +168,8 @@ impl DriverHandle {
         tickets: RequestIds,
         memory: MemoryBudget,
     ) -> Self {
-        Self { asks, urgent, gauges, tickets: Arc::new(tickets), memory }
+        let queued = Arc::new(Semaphore::new(queued_units_max(&memory) as usize));
+        Self { asks, urgent, gauges, tickets: Arc::new(tickets), memory, queued }
     }
 
     /// The member's memory budget.
@@ -189,8 +202,18 @@ impl DriverHandle {
     /// [`ProposeError`]; the request may still be carried out later, except after `TooManyRequests` and `NoSpace`.
     pub async fn propose(&self, ticket: Ticket, payload: Bytes, when_full: WhenFull) -> Result<Applied, ProposeError> {
         let (answer, answered) = oneshot::channel();
-        self.ask(Request::Propose { ticket, kind: EntryKind::Normal, payload, only_in: None, answer }, when_full)
-            .await?;
+        let queued = match u32::try_from(payload.len() / QUEUED_UNIT_BYTES).unwrap_or(u32::MAX) {
+            0 => None,
+            units => {
+                let units = units.min(queued_units_max(&self.memory));
+                Box::pin(Arc::clone(&self.queued).acquire_many_owned(units)).await.ok()
+            }
+        };
+        self.ask(
+            Request::Propose { ticket, kind: EntryKind::Normal, payload, only_in: None, queued, answer },
+            when_full,
+        )
+        .await?;
         answered.await.unwrap_or(Err(ProposeError::Stopped))
     }
 
@@ -200,7 +223,8 @@ impl DriverHandle {
     /// [`ProposeError`]; the change may still be carried out later.
     pub async fn propose_change(&self, ticket: Ticket, payload: Bytes) -> Result<Applied, ProposeError> {
         let (answer, answered) = oneshot::channel();
-        let change = Request::Propose { ticket, kind: EntryKind::ConfChange, payload, only_in: None, answer };
+        let change =
+            Request::Propose { ticket, kind: EntryKind::ConfChange, payload, only_in: None, queued: None, answer };
         self.ask(change, WhenFull::Wait).await?;
         answered.await.unwrap_or(Err(ProposeError::Stopped))
     }
@@ -267,7 +291,7 @@ impl DriverHandle {
         only_in: Option<Term>,
     ) -> Result<Applied, ProposeError> {
         let (answer, answered) = oneshot::channel();
-        let ask = Request::Propose { ticket, kind: EntryKind::Normal, payload, only_in, answer };
+        let ask = Request::Propose { ticket, kind: EntryKind::Normal, payload, only_in, queued: None, answer };
         self.urgent.send(ask).await.map_err(|_| ProposeError::Stopped)?;
         answered.await.unwrap_or(Err(ProposeError::Stopped))
     }
@@ -338,5 +362,30 @@ impl RequestIds {
     pub fn next(&self) -> Ticket {
         let count = self.counter.fetch_add(1, Ordering::Relaxed) + 1;
         Ticket(self.prefix | (count & COUNTER_MASK))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::task::{Context, Waker};
+
+    use super::*;
+    use crate::memory::Shares;
+
+    #[test]
+    fn payloads_of_cancelled_proposals_stay_bounded_in_bytes() {
+        let ((asks, mut queue), (urgent, _)) = (mpsc::channel(100), mpsc::channel(1));
+        let memory = MemoryBudget::new(Shares::default().with(Consumer::Requests, 8 << 20));
+        let driver = DriverHandle::new(asks, urgent, Arc::default(), RequestIds::new(MemberId(1), 0), memory);
+        let propose_and_cancel = || {
+            let proposing = pin!(driver.propose(driver.ticket(), vec![0; 1 << 20].into(), WhenFull::Wait));
+            assert!(proposing.poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        };
+        (0..10).for_each(|_| propose_and_cancel());
+        assert_eq!(queue.len(), 4);
+        drop(queue.try_recv());
+        propose_and_cancel();
+        assert_eq!(queue.len(), 4);
     }
 }

@@ -341,7 +341,7 @@ impl<B: Backend> Driver<B> {
 
     fn take(&mut self, ask: Request, unapplied_max: u64, now: Instant) {
         match ask {
-            Request::Propose { ticket, kind, payload, only_in, answer } => {
+            Request::Propose { ticket, kind, payload, only_in, answer, queued: _ } => {
                 let no_space = (!self.has_space_for(kind, &payload)).then_some(ProposeError::NoSpace);
                 if let Some(why) = no_space.or_else(|| self.refusal(unapplied_max)) {
                     let _ = answer.send(Err(why));

@@ -183,7 +183,7 @@ impl<B: Backend> LessorTask<B> {
         let (answer, answered) = oneshot::channel();
         let (kind, payload) = (EntryKind::Normal, encode(ticket));
         let only_in = Some(term).filter(|_| !mutated!(RevokedInAnyTerm));
-        let ask = Request::Propose { ticket, kind, payload, only_in, answer };
+        let ask = Request::Propose { ticket, kind, payload, only_in, queued: None, answer };
         if limits::KEEPER_ASKS_MAX <= self.asked.len() || !self.driver.try_urgently(ask) {
             return what.fail(lessor, term, Failure::Refused, now);
         }
@@ -232,7 +232,14 @@ pub async fn remember<B: Backend>(store: Store<B>, driver: DriverHandle, patienc
             let ticket = driver.ticket();
             let (kind, payload) = (EntryKind::Normal, encode(ticket, &checkpoints));
             let what = What::of(&checkpoints);
-            if driver.try_urgently(Request::Propose { ticket, kind, payload, only_in: Some(term), answer }) {
+            if driver.try_urgently(Request::Propose {
+                ticket,
+                kind,
+                payload,
+                only_in: Some(term),
+                queued: None,
+                answer,
+            }) {
                 return (Some(Asked { term, what, until, answer: answered }), next);
             }
             what.fail(lessor, term, Failure::Refused, now);
