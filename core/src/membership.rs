@@ -111,6 +111,7 @@ impl Membership {
             Write::Downgrade(downgrade) => self.downgrade = downgrade.clone(),
             Write::Row { .. }
             | Write::Tombstone { .. }
+            | Write::Tombstones(_)
             | Write::Compacted(_)
             | Write::AlarmRaised(_)
             | Write::AlarmLowered(_)

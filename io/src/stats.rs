@@ -248,6 +248,7 @@ impl StoreStats {
                     bytes += kv.key.len() + kv.value.len();
                 }
                 Write::Tombstone { .. } => tombstones += 1,
+                Write::Tombstones(run) => tombstones += run.count() as u64,
                 _ => {}
             }
         }

@@ -71,11 +71,12 @@ impl RevokeRun {
         if let Some(last) = keys.last() {
             self.after = Some(last.clone());
         }
-        for key in keys {
+        let keys = keys.into_iter().map(|key| {
             let found = draft.find(view, &key);
             assert!(found.now.is_some(), "a key that hangs on a lease is alive");
-            draft.delete(key, found.before);
-        }
+            (key, found.before)
+        });
+        draft.delete_all(keys.collect());
         is_last.then_some(Ok(Reply::Empty))
     }
 }

@@ -37,7 +37,7 @@ pub struct Outcome {
     pub reply: Result<Reply, Rejected>,
     /// What changes in the store, in order. Rows and tombstones come in the order of their revisions.
     pub writes: Vec<Write>,
-    /// What watchers learn, in order: one event for each row or tombstone.
+    /// What watchers learn, in order: one event for each row or single tombstone.
     pub events: Vec<Event>,
 }
 
@@ -216,7 +216,6 @@ fn outcome(draft: PendingWrites, reply: Result<Reply, Rejected>) -> Outcome {
         return Outcome { reply, writes: Vec::new(), events: Vec::new() };
     }
     let (writes, events) = draft.finish();
-    assert_eq!(writes.len(), events.len(), "each change is told");
     Outcome { reply, writes, events }
 }
 

@@ -33,6 +33,7 @@ impl LeaseTable {
         match write {
             Write::Row { kv, .. } => self.attach(&kv.key, kv.lease),
             Write::Tombstone { key, .. } => self.detach(key),
+            Write::Tombstones(run) => run.iter().for_each(|(_, key)| self.detach(key)),
             Write::Lease(row) => {
                 let held = self.leases.entry(row.id).or_default();
                 (held.ttl, held.remaining) = (row.ttl, row.remaining);

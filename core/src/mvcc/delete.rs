@@ -41,7 +41,8 @@ impl DeleteRun {
             *budget = budget.saturating_sub(1);
             let found = draft.find(view, &self.span.key);
             if let Some(facts) = found.now {
-                self.delete(draft, self.span.key.clone(), facts.modified, found.before);
+                self.count(facts.modified);
+                draft.delete(self.span.key.clone(), found.before);
             }
             return Some(self.reply(draft));
         }
@@ -55,9 +56,8 @@ impl DeleteRun {
             };
             let LiveChunk { keys, visited, resume } = draft.keys(view, &scan);
             *budget = budget.saturating_sub(visited.max(1));
-            for found in keys {
-                self.delete(draft, found.key.key, found.key.facts.modified, found.before);
-            }
+            keys.iter().for_each(|found| self.count(found.key.facts.modified));
+            draft.delete_all(keys.into_iter().map(|found| (found.key.key, found.before)).collect());
             match resume {
                 Some(resume) => self.after = Some(resume),
                 None => return Some(self.reply(draft)),
@@ -66,8 +66,7 @@ impl DeleteRun {
         None
     }
 
-    fn delete(&mut self, draft: &mut PendingWrites, key: Bytes, row: Revision, before: Option<Revision>) {
-        draft.delete(key, before);
+    fn count(&mut self, row: Revision) {
         self.deleted += 1;
         if self.wants_prev {
             self.prev.push(row);

@@ -2,7 +2,7 @@
 //!
 //! All changes of one command share one revision; their order is the sub-revision. Inside a transaction later operations
 //! see earlier ones, so the draft remembers the keys it touched; a command of a single operation has nobody to show them
-//! to and remembers none. Invariant: the change with sub-revision `n` is `writes[n]`.
+//! to and remembers none. Invariant: `writes` are in the order of their sub-revisions.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -12,7 +12,10 @@ use bytes::Bytes;
 
 use super::view::{KeyAt, KeyMetadata, KeyValue, ReadPoint, Scan, View};
 use crate::ids::{LeaseId, Revision};
-use crate::types::{Event, EventKind, Write};
+use crate::types::{Event, EventKind, TombstoneRun, Write};
+
+/// Changes of one command after which further deletes are written as [`TombstoneRun`]s.
+const SINGLE_CHANGES_MAX: usize = 4_096;
 
 /// The writes of one command over an unchanged store.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
@@ -21,7 +24,11 @@ pub(crate) struct PendingWrites {
     base: ReadPoint,
     writes: Vec<Write>,
     events: Vec<Event>,
-    /// The keys touched so far, if somebody may look at them again.
+    /// The number of rows and tombstones in `writes`.
+    changes: usize,
+    /// The runs among `writes`.
+    runs: Vec<TombstoneRun>,
+    /// The keys touched so far, if a later operation may read them. Keys that only `runs` touch are left out.
     touched: Option<BTreeMap<Bytes, Touched>>,
 }
 
@@ -73,7 +80,8 @@ impl PendingWrites {
             Reread::Later => Some(BTreeMap::new()),
         };
         // Most commands are a single put.
-        Self { base: ReadPoint::now(view), writes: Vec::with_capacity(1), events: Vec::with_capacity(1), touched }
+        let (writes, events) = (Vec::with_capacity(1), Vec::with_capacity(1));
+        Self { base: ReadPoint::now(view), writes, events, changes: 0, runs: Vec::new(), touched }
     }
 
     /// The store as it was found.
@@ -91,7 +99,7 @@ impl PendingWrites {
         if self.writes.is_empty() {
             return self.base;
         }
-        let at = Revision::new(self.base.revision + 1, self.writes.len() as i64 - 1);
+        let at = Revision::new(self.base.revision + 1, self.changes as i64 - 1);
         ReadPoint { at, revision: at.main, compacted: self.base.compacted }
     }
 
@@ -105,7 +113,10 @@ impl PendingWrites {
             return KeyState { now: touched.now, before: touched.before };
         }
         let now = view.key_at(key, self.base.at);
-        KeyState { now, before: now.map(|facts| facts.modified) }
+        // Without `touched`, no operation reads what the command has deleted.
+        let is_deleted =
+            self.touched.is_some() && self.runs.iter().any(|run| run.overlaps(key, key) && run.contains(key));
+        KeyState { now: now.filter(|_| !is_deleted), before: now.map(|facts| facts.modified) }
     }
 
     /// A row as the draft sees it.
@@ -113,9 +124,14 @@ impl PendingWrites {
         if at.main <= self.base.revision {
             return view.row(at);
         }
-        match &self.writes[at.sub as usize] {
+        let is_earlier = |write: &Write| match write {
+            Write::Row { revision, .. } | Write::Tombstone { revision, .. } => *revision < at,
+            Write::Tombstones(run) => run.last() < at,
+            other => unreachable!("{other:?} changes no key"),
+        };
+        match &self.writes[self.writes.partition_point(is_earlier)] {
             Write::Row { revision, kv } => {
-                assert_eq!(*revision, at, "the change with sub-revision n is writes[n]");
+                assert_eq!(*revision, at, "writes are in the order of their revisions");
                 Ok(kv.clone())
             }
             other => unreachable!("a live key is held by a row, not by {other:?}"),
@@ -127,6 +143,7 @@ impl PendingWrites {
         let revision = self.next();
         let (created, version) = found.now.map_or((revision.main, 1), |facts| (facts.created, facts.version + 1));
         let kv = KeyValue { key: key.clone(), created, modified: revision.main, version, value, lease };
+        self.changes += 1;
         self.writes.push(Write::Row { revision, kv });
         self.events.push(Event { kind: EventKind::Put, revision, prev: found.before });
         self.touch(key, Some(KeyMetadata { created, modified: revision, version }), found.before);
@@ -136,13 +153,40 @@ impl PendingWrites {
     pub(crate) fn delete(&mut self, key: Bytes, before: Option<Revision>) {
         let revision = self.next();
         self.touch(&key, None, before);
+        self.changes += 1;
         self.writes.push(Write::Tombstone { revision, key });
         self.events.push(Event { kind: EventKind::Delete, revision, prev: before });
     }
 
+    /// Deletes live keys, given in ascending order with the row that held each before the command.
+    pub(crate) fn delete_all(&mut self, keys: Vec<(Bytes, Option<Revision>)>) {
+        let singles = SINGLE_CHANGES_MAX.saturating_sub(self.changes);
+        let mut keys = keys.into_iter();
+        keys.by_ref().take(singles).for_each(|(key, before)| self.delete(key, before));
+        let keys: Vec<Bytes> = keys.map(|(key, _)| key).collect();
+        if keys.is_empty() {
+            return;
+        }
+        if let Some(touched) = &mut self.touched {
+            for key in &keys {
+                if let Some(earlier) = touched.get_mut(key) {
+                    earlier.now = None;
+                }
+            }
+        }
+        let run = TombstoneRun::new(self.next(), &keys);
+        self.changes += run.count();
+        self.runs.push(run.clone());
+        self.writes.push(Write::Tombstones(run));
+    }
+
     /// One step of a walk, as the draft sees the keys.
     pub(crate) fn keys(&self, view: &impl View, scan: &Scan<'_>) -> LiveChunk {
-        let chunk = view.keys(&Scan { at: self.base.at, ..*scan });
+        let mut chunk = view.keys(&Scan { at: self.base.at, ..*scan });
+        if let (Some(low), Some(high)) = (chunk.keys.first(), chunk.keys.last()) {
+            let runs: Vec<_> = self.runs.iter().filter(|run| run.overlaps(&low.key, &high.key)).collect();
+            chunk.keys.retain(|found| !runs.iter().any(|run| run.contains(&found.key)));
+        }
         let below = chunk.keys.into_iter().map(|key| LiveKey { before: Some(key.facts.modified), key });
         let Some(touched) = self.touched.as_ref().filter(|touched| !touched.is_empty()) else {
             return LiveChunk { keys: below.collect(), visited: chunk.visited, resume: chunk.resume };
@@ -166,7 +210,7 @@ impl PendingWrites {
     }
 
     const fn next(&self) -> Revision {
-        Revision::new(self.base.revision + 1, self.writes.len() as i64)
+        Revision::new(self.base.revision + 1, self.changes as i64)
     }
 
     fn touch(&mut self, key: &Bytes, now: Option<KeyMetadata>, before: Option<Revision>) {

@@ -10,6 +10,8 @@ pub mod key_range;
 pub mod membership;
 pub mod reply;
 pub mod rows;
+pub mod tombstones;
 pub mod write;
 
+pub use tombstones::TombstoneRun;
 pub use write::{Event, EventKind, Write};

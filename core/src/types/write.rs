@@ -8,6 +8,7 @@ use super::auth::AuthWrite;
 use super::ids::{LeaseId, MemberId, Revision};
 use super::membership::{Downgrade, Member, Version};
 use super::rows::{Alarm, KeyValue, LeaseRow};
+use super::tombstones::TombstoneRun;
 
 /// One change of the store.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
@@ -26,6 +27,8 @@ pub enum Write {
         /// Which.
         key: Bytes,
     },
+    /// Many keys are gone. These tombstones have no [`Event`]s: watchers read them from the store.
+    Tombstones(TombstoneRun),
     /// A member is new or has changed.
     Member(Member),
     /// A member has left for good.

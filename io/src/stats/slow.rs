@@ -53,8 +53,10 @@ pub(super) fn applied(op: Op, outcome: &Outcome) -> String {
     };
     let name = ops::NAMES[op as usize];
     let mut keys = outcome.writes.iter().filter_map(key);
+    let in_runs = outcome.writes.iter().map(|write| if let Write::Tombstones(run) = write { run.count() } else { 0 });
+    let in_runs: usize = in_runs.sum();
     match keys.next() {
-        Some(first) => format!("{name} of {} keys, the first is \"{}\"", 1 + keys.count(), excerpt(&first)),
+        Some(first) => format!("{name} of {} keys, the first is \"{}\"", 1 + keys.count() + in_runs, excerpt(&first)),
         None => name.to_owned(),
     }
 }

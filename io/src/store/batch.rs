@@ -3,11 +3,13 @@
 //! Rows are kept as values, not as bytes: the hot path only pushes them, and the committer, on its own thread, encodes them. Rows come in
 //! ascending revision order, which is what lets the backend append.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use detcd_core::ids::{Index, Revision, Term};
 use detcd_core::mvcc::KeyValue;
+use detcd_core::types::TombstoneRun;
 
 use super::buckets::{self, Bucket, RevisionKey};
 
@@ -48,6 +50,61 @@ impl Row {
     }
 }
 
+/// New rows in ascending revision order. The tombstones of large deletes stay in their compact form.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct Rows {
+    single: Vec<Row>,
+    runs: Vec<TombstoneRun>,
+    count: usize,
+}
+
+impl Rows {
+    /// The number of rows.
+    #[must_use]
+    pub const fn len(&self) -> usize {
+        self.count
+    }
+
+    /// Whether there is no row.
+    #[must_use]
+    pub const fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+
+    /// All rows.
+    pub fn iter(&self) -> impl Iterator<Item = Cow<'_, Row>> {
+        self.iter_from(Revision::default())
+    }
+
+    /// The rows from `start` on.
+    pub fn iter_from(&self, start: Revision) -> impl Iterator<Item = Cow<'_, Row>> {
+        let mut single = self.single[self.single.partition_point(|row| row.revision < start)..].iter().peekable();
+        let runs = self.runs[self.runs.partition_point(|run| run.last() < start)..].iter();
+        let mut tombstones = runs.flat_map(move |run| run.iter_from(start)).peekable();
+        std::iter::from_fn(move || {
+            let next_single = single.peek().map(|row| row.revision);
+            match tombstones.next_if(|(revision, _)| next_single.is_none_or(|next| *revision < next)) {
+                Some((revision, key)) => Some(Cow::Owned(Row { revision, change: Change::Tombstone(key) })),
+                None => single.next().map(Cow::Borrowed),
+            }
+        })
+    }
+
+    fn is_before(&self, revision: Revision) -> bool {
+        self.single.last().is_none_or(|last| last.revision < revision)
+            && self.runs.last().is_none_or(|run| run.last() < revision)
+    }
+}
+
+impl<'a> IntoIterator for &'a Rows {
+    type Item = Cow<'a, Row>;
+    type IntoIter = Box<dyn Iterator<Item = Cow<'a, Row>> + Send + 'a>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        Box::new(self.iter())
+    }
+}
+
 /// The log position a batch brings the store to.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Applied {
@@ -61,7 +118,7 @@ pub struct Applied {
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Batch {
     /// New rows of bucket `key`, in ascending revision order.
-    pub rows: Vec<Row>,
+    pub rows: Rows,
     /// Rows of bucket `key` that a compaction removes; the rows above come first.
     pub dead: Vec<RevisionKey>,
     /// Changes of the other buckets; `None` removes.
@@ -82,19 +139,28 @@ impl Batch {
 
     /// Adds a row after all others.
     pub fn push_row(&mut self, row: Row) {
-        assert!(self.rows.last().is_none_or(|last| last.revision < row.revision));
+        assert!(self.rows.is_before(row.revision));
         self.row_bytes += match &row.change {
             Change::Put(kv) => kv.key.len() + kv.value.len(),
             Change::Tombstone(key) => key.len(),
         };
-        self.rows.push(row);
+        self.rows.count += 1;
+        self.rows.single.push(row);
     }
 
-    /// The row at `revision`, if this batch holds it.
+    /// Adds tombstones after all other rows.
+    pub fn push_run(&mut self, run: TombstoneRun) {
+        assert!(self.rows.is_before(run.first()));
+        self.row_bytes += run.key_bytes();
+        self.rows.count += run.count();
+        self.rows.runs.push(run);
+    }
+
+    /// The row at `revision`, if this batch holds it and it is not in a run of tombstones.
     #[must_use]
     pub fn row(&self, revision: Revision) -> Option<&Row> {
-        let place = self.rows.binary_search_by(|row| row.revision.cmp(&revision)).ok()?;
-        self.rows.get(place)
+        let place = self.rows.single.binary_search_by(|row| row.revision.cmp(&revision)).ok()?;
+        self.rows.single.get(place)
     }
 
     /// Every table change with the applied index and term among them: all that a backend writes besides the rows.

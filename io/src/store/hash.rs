@@ -12,7 +12,7 @@ use detcd_core::mvcc::hash::{self, HashRule, HashStart};
 use detcd_core::reply::Rejected;
 
 use super::backend::{Backend, Slice, Visit};
-use super::batch::{Change, Row};
+use super::batch::{Change, Rows};
 use super::buckets::{self, Bucket, RevisionKey, RowKind};
 use super::crc::Crc32c;
 use super::{ReadView, Store};
@@ -36,7 +36,7 @@ pub struct HashKeys<B> {
     rule: Option<HashRule>,
     sum: Crc32c,
     after: Option<RevisionKey>,
-    overlay: Vec<Row>,
+    overlay: Vec<Rows>,
 }
 
 /// How far a hash of the keys has come.
@@ -85,10 +85,9 @@ impl<B: Backend> HashKeys<B> {
     pub fn advance(&mut self, budget: usize) -> Result<Hashed, Fault> {
         let Some(rule) = self.rule else {
             self.rule = self.start.advance(&self.view, budget);
-            if let Some(rule) = self.rule {
+            if self.rule.is_some() {
                 // Taken before the backend is read: a row that is committed meanwhile shows up there, and is then passed over here.
-                let end = Revision::new(rule.revision(), i64::MAX);
-                self.overlay = self.view.store.read().overlay.rows(Revision::default(), end);
+                self.overlay = self.view.store.read().overlay.copy_rows();
             }
             return Ok(Hashed::More);
         };
@@ -134,7 +133,7 @@ impl<B: Backend> HashKeys<B> {
     fn add_overlay(&mut self, rule: HashRule) {
         let seen = self.after.and_then(|key| RevisionKey::parse(key.as_slice())).map(|(revision, _)| revision);
         let mut value = Vec::new();
-        for row in &self.overlay {
+        for row in self.overlay.iter().flatten().take_while(|row| row.revision.main <= rule.revision()) {
             if seen.is_some_and(|seen| row.revision <= seen) {
                 continue;
             }
@@ -153,8 +152,7 @@ impl<B: Backend> HashKeys<B> {
 /// Whether any key was deleted at `main`.
 fn has_tombstone<B: Backend>(store: &Store<B>, main: i64) -> Result<bool, Fault> {
     let (start, end) = (Revision::new(main, 0), Revision::end_of(main));
-    let above = store.read().overlay.rows(start, end);
-    let mut found = above.iter().any(|row| matches!(row.change, Change::Tombstone(_)));
+    let mut found = store.read().overlay.rows(start, end).any(|row| matches!(row.change, Change::Tombstone(_)));
     let (start, end) = (RevisionKey::put(start), RevisionKey::tombstone(end));
     let slice =
         Slice { bucket: Bucket::Key, start: Bound::Included(start.as_slice()), end: Bound::Included(end.as_slice()) };

@@ -27,16 +27,43 @@ pub struct ChunkSize {
     pub bytes: usize,
 }
 
+/// Consecutive rows of the history.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct HistoryRows {
+    /// The rows, oldest first.
+    pub rows: Vec<(Revision, Change)>,
+    /// Where the next read begins; `None` at the end.
+    pub next: Option<Revision>,
+    bytes: usize,
+}
+
+impl HistoryRows {
+    /// Adds a row, and says whether there is space for another.
+    fn add(&mut self, at: Revision, kind: EventKind, kv: KeyValue, size: ChunkSize) -> Visit {
+        let change = Change { kind, kv: KeyValue { modified: at.main, ..kv }, before: PreviousValue::LookUp };
+        self.bytes += change.cost_bytes();
+        self.rows.push((at, change));
+        if self.rows.len() < size.rows && self.bytes < size.bytes {
+            return Visit::More;
+        }
+        self.next = Some(Revision::new(at.main, at.sub + 1));
+        Visit::Enough
+    }
+}
+
 /// A chunk on its way.
 pub struct HistoryRead<B> {
     store: Store<B>,
     size: ChunkSize,
+    revision_max: ChunkSize,
     from: i64,
     upto: i64,
     /// The next row.
     at: Revision,
     changes: Vec<Change>,
     bytes: usize,
+    /// The number of changes, and their bytes, before the newest revision in `changes`.
+    earlier: (usize, usize),
 }
 
 /// What a step came to.
@@ -46,15 +73,10 @@ pub enum Step {
     More,
     /// The chunk is read.
     Done(HistoryChunk),
+    /// The first revision exceeds [`HistoryRead::with_revision_max`]. Read it with [`Store::changes`].
+    TooLarge(i64),
     /// A compaction took some of it.
     Compacted,
-}
-
-/// Whether a row belongs to the chunk.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-enum Took {
-    Yes,
-    No,
 }
 
 impl<B: Backend> HistoryRead<B> {
@@ -62,8 +84,15 @@ impl<B: Backend> HistoryRead<B> {
     #[must_use]
     pub fn new(store: &Store<B>, from: i64, upto: i64, size: ChunkSize) -> Self {
         assert!(from <= upto && 0 < size.rows, "a chunk holds something");
-        let at = Revision::new(from.max(0), 0);
-        Self { store: store.clone(), size, from, upto, at, changes: Vec::new(), bytes: 0 }
+        let (store, at) = (store.clone(), Revision::new(from.max(0), 0));
+        let revision_max = ChunkSize { rows: usize::MAX, bytes: usize::MAX };
+        Self { store, size, revision_max, from, upto, at, changes: Vec::new(), bytes: 0, earlier: (0, 0) }
+    }
+
+    /// The same, but the chunk ends before a revision that has more than this.
+    #[must_use]
+    pub fn with_revision_max(self, revision_max: ChunkSize) -> Self {
+        Self { revision_max, ..self }
     }
 
     /// Reads up to one step's worth of rows.
@@ -71,91 +100,34 @@ impl<B: Backend> HistoryRead<B> {
     /// # Errors
     /// The backend failed, or holds what is no row.
     pub fn advance(&mut self) -> Result<Step, Fault> {
-        let end = Revision::end_of(self.upto);
-        let (overlay, first) = {
-            let state = self.store.read();
-            let first = state.overlay.first();
-            let is_above = first.is_some_and(|first| first <= self.at);
-            let rows = is_above.then(|| state.overlay.next_rows(self.at, end, self.size.rows));
-            (rows, first)
-        };
-        let step = match overlay {
-            Some(rows) => self.take_overlay(rows),
-            None => self.take_backend(first.filter(|first| *first <= end))?,
-        };
+        let step = ChunkSize { rows: self.size.rows, bytes: limits::WATCH_STEP_BYTES };
+        let read = self.store.changes(self.at, Revision::end_of(self.upto), step)?;
         // A compaction that was decided meanwhile may have taken rows of this step.
-        Ok(if self.from < self.store.compacted() { Step::Compacted } else { step })
-    }
-
-    fn take_overlay(&mut self, rows: Vec<Row>) -> Step {
-        let is_last = rows.len() < self.size.rows;
-        for row in rows {
-            let (kind, kv) = match row.change {
-                batch::Change::Put(kv) => (EventKind::Put, kv),
-                batch::Change::Tombstone(key) => (EventKind::Delete, KeyValue { key, ..KeyValue::default() }),
-            };
-            if self.take(row.revision, kind, kv) == Took::No {
-                return self.done();
+        if self.from < self.store.compacted() {
+            return Ok(Step::Compacted);
+        }
+        for (at, change) in read.rows {
+            if self.changes.last().is_some_and(|last| last.kv.modified < at.main) {
+                if self.size.rows <= self.changes.len() || self.size.bytes <= self.bytes {
+                    return Ok(self.end_before(at.main));
+                }
+                self.earlier = (self.changes.len(), self.bytes);
             }
-        }
-        if is_last { self.done() } else { Step::More }
-    }
-
-    /// Reads rows that are older than the overlay, which begins at `overlay` if it concerns this chunk.
-    fn take_backend(&mut self, overlay: Option<Revision>) -> Result<Step, Fault> {
-        let start = RevisionKey::put(self.at);
-        let end = RevisionKey::put(overlay.unwrap_or_else(|| Revision::new(self.upto + 1, 0)));
-        let slice = Slice {
-            bucket: Bucket::Key,
-            start: Bound::Included(start.as_slice()),
-            end: Bound::Excluded(end.as_slice()),
-        };
-        let (mut visited, mut broken, mut is_full, mut is_cut) = (0, None, false, false);
-        let step_end = self.bytes.saturating_add(limits::WATCH_STEP_BYTES);
-        let backend = self.store.shared.backend.clone();
-        backend.scan(slice, &mut |key, value| {
-            match read_row(key, value) {
-                Ok((revision, kind, kv)) => is_full = self.take(revision, kind, kv) == Took::No,
-                Err(cause) => broken = Some(format!("row {}: {cause}", key.escape_ascii())),
+            let (rows, bytes) = (self.changes.len() - self.earlier.0, self.bytes - self.earlier.1);
+            if self.revision_max.rows <= rows || self.revision_max.bytes < bytes {
+                self.changes.truncate(self.earlier.0);
+                return Ok(if self.from < at.main { self.end_before(at.main) } else { Step::TooLarge(at.main) });
             }
-            visited += 1;
-            is_cut = visited == self.size.rows || step_end <= self.bytes;
-            if is_full || broken.is_some() || is_cut { Visit::Enough } else { Visit::More }
-        })?;
-        if let Some(cause) = broken {
-            return Err(Fault::Store { action: "read the history", cause });
+            self.bytes += change.cost_bytes();
+            self.changes.push(change);
         }
-        if is_full {
-            return Ok(self.done());
-        }
-        Ok(match overlay {
-            _ if is_cut => Step::More,
-            // The rest was in the overlay a moment ago; by the next step it may be in the backend.
-            Some(overlay) => {
-                self.at = overlay;
-                Step::More
-            }
-            None => self.done(),
-        })
+        let Some(next) = read.next else { return Ok(self.end_before(self.upto + 1)) };
+        self.at = next;
+        Ok(Step::More)
     }
 
-    /// Takes a row, unless the chunk is full and the row begins another revision.
-    fn take(&mut self, revision: Revision, kind: EventKind, kv: KeyValue) -> Took {
-        let is_full = self.size.rows <= self.changes.len() || self.size.bytes <= self.bytes;
-        let last = self.changes.last().map(|last| last.kv.modified);
-        if is_full && last.is_some_and(|last| last < revision.main) {
-            self.upto = revision.main - 1;
-            return Took::No;
-        }
-        let change = Change { kind, kv: KeyValue { modified: revision.main, ..kv }, before: PreviousValue::LookUp };
-        self.bytes += change.cost_bytes();
-        self.changes.push(change);
-        self.at = Revision::new(revision.main, revision.sub + 1);
-        Took::Yes
-    }
-
-    fn done(&mut self) -> Step {
-        Step::Done(HistoryChunk { from: self.from, upto: self.upto, changes: std::mem::take(&mut self.changes) })
+    fn end_before(&mut self, revision: i64) -> Step {
+        Step::Done(HistoryChunk { from: self.from, upto: revision - 1, changes: std::mem::take(&mut self.changes) })
     }
 }
 
@@ -170,6 +142,47 @@ fn read_row(key: &[u8], value: &[u8]) -> Result<(Revision, EventKind, KeyValue),
 }
 
 impl<B: Backend> Store<B> {
+    /// The next rows from `first` to `last`, which is visible, up to the row that reaches `size`.
+    ///
+    /// A compaction may remove rows meanwhile, so the caller checks [`Self::compacted`] afterwards.
+    ///
+    /// # Errors
+    /// The backend failed, or holds what is no row.
+    pub fn changes(&self, first: Revision, last: Revision, size: ChunkSize) -> Result<HistoryRows, Fault> {
+        let mut read = HistoryRows::default();
+        let state = self.read();
+        let overlay = state.overlay.first().filter(|overlay| *overlay <= last);
+        if overlay.is_some_and(|overlay| overlay <= first) {
+            for row in state.overlay.rows(first, last) {
+                let Row { revision, change } = row.into_owned();
+                let (kind, kv) = match change {
+                    batch::Change::Put(kv) => (EventKind::Put, kv),
+                    batch::Change::Tombstone(key) => (EventKind::Delete, KeyValue { key, ..KeyValue::default() }),
+                };
+                if read.add(revision, kind, kv, size) == Visit::Enough {
+                    break;
+                }
+            }
+            return Ok(read);
+        }
+        drop(state);
+        // The rest was in the overlay a moment ago; by the next read it may be in the backend.
+        read.next = overlay;
+        let (start, before, last) =
+            (RevisionKey::put(first), overlay.map(RevisionKey::put), RevisionKey::tombstone(last));
+        let end =
+            before.as_ref().map_or_else(|| Bound::Included(last.as_slice()), |key| Bound::Excluded(key.as_slice()));
+        let (slice, mut broken) = (Slice { bucket: Bucket::Key, start: Bound::Included(start.as_slice()), end }, None);
+        self.shared.backend.scan(slice, &mut |key, value| match read_row(key, value) {
+            Ok((revision, kind, kv)) => read.add(revision, kind, kv, size),
+            Err(cause) => {
+                broken = Some(format!("row {}: {cause}", key.escape_ascii()));
+                Visit::Enough
+            }
+        })?;
+        broken.map_or(Ok(read), |cause| Err(Fault::Store { action: "read the history", cause }))
+    }
+
     /// What the key of a change held before it. `None` if nothing, or if that is compacted.
     ///
     /// # Errors

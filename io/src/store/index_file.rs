@@ -110,7 +110,7 @@ impl<B: Backend> Store<B> {
         let state = self.read();
         let revisions = state.current.abs_diff(state.compactions.compacted().max(1));
         let is_large = (self.shared.rows_at_once as u64) < revisions.max(state.index.known() as u64);
-        is_large && state.overlay.pending().0 == 0 && state.compactions.are_done()
+        is_large && state.indexed_ahead == 0 && state.overlay.pending().0 == 0 && state.compactions.are_done()
     }
 
     async fn write_index<F: File>(&self, mut chunks: Chunks<F>) -> io::Result<u64> {

@@ -85,6 +85,7 @@ impl<B: Backend> Store<B> {
         let mut overlay = Overlay::default();
         overlay.open().applied = load_applied(&backend)?;
         let state = State {
+            indexed_ahead: 0,
             index,
             overlay,
             recent: super::recent_revisions::RecentRevisions::default(),

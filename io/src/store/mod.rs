@@ -102,6 +102,8 @@ struct Shared<B> {
 /// What the lock guards.
 struct State {
     index: KeyIndex,
+    /// How many writes of the entry being applied are in the index already; see [`Store::index_ahead`].
+    indexed_ahead: usize,
     overlay: Overlay,
     recent: RecentRevisions,
     membership: Arc<Membership>,
@@ -215,6 +217,19 @@ impl<B: Backend> Store<B> {
         ReadView { store: self.clone(), membership, alarms, auth, pin }
     }
 
+    /// Adds about `keys` more changes of a large entry to the index, and returns whether all of `writes` are there now.
+    ///
+    /// Readers never look beyond the store's revision, so nothing is visible before [`Self::absorb`]. Done there at
+    /// once, a delete of millions of keys would hold the lock, and with it heartbeats and reads, for seconds.
+    pub(crate) fn index_ahead(&self, writes: &[Write], mut keys: usize) -> bool {
+        let mut state = self.write();
+        while let Some(write) = writes.get(state.indexed_ahead).filter(|_| 0 < keys) {
+            keys = keys.saturating_sub(state.index_one(write));
+            state.indexed_ahead += 1;
+        }
+        state.indexed_ahead == writes.len()
+    }
+
     /// Takes in what one entry wrote; the entry's place goes with it into the same transaction. The events are there for watchers from the moment on
     /// at which reads see the revision, and not before.
     pub(crate) fn absorb(&self, writes: Vec<Write>, events: &[Event], index: Index, term: Term) {
@@ -223,6 +238,9 @@ impl<B: Backend> Store<B> {
         assert!(before.index < index && before.term <= term, "entries are applied once and in order");
         state.overlay.open().applied = Applied { index, term };
         state.recent.absorb(&writes, events);
+        for write in &writes[std::mem::take(&mut state.indexed_ahead)..] {
+            state.index_one(write);
+        }
         for write in writes {
             if matches!(write, Write::Compacted(_)) {
                 self.shared.compacted.notify_one();
@@ -283,6 +301,20 @@ impl<B: Backend> Store<B> {
 }
 
 impl State {
+    /// Adds a write to the key index, and returns how many keys it changed.
+    fn index_one(&mut self, write: &Write) -> usize {
+        match write {
+            Write::Row { revision, kv } => self.index.put(&kv.key, *revision),
+            Write::Tombstone { revision, key } => self.index.delete(key, *revision),
+            Write::Tombstones(run) => {
+                run.iter().for_each(|(revision, key)| self.index.delete(key, revision));
+                return run.count();
+            }
+            _ => return 0,
+        }
+        1
+    }
+
     fn absorb_one(&mut self, write: Write) {
         if matches!(write, Write::Member(_) | Write::MemberRemoved(_) | Write::ClusterVersion(_) | Write::Downgrade(_))
         {
@@ -291,14 +323,16 @@ impl State {
         let batch = self.overlay.open();
         match write {
             Write::Row { revision, kv } => {
-                self.index.put(&kv.key, revision);
                 self.current = revision.main;
                 batch.push_row(Row { revision, change: Change::Put(kv) });
             }
             Write::Tombstone { revision, key } => {
-                self.index.delete(&key, revision);
                 self.current = revision.main;
                 batch.push_row(Row { revision, change: Change::Tombstone(key) });
+            }
+            Write::Tombstones(run) => {
+                self.current = run.first().main;
+                batch.push_run(run);
             }
             Write::Member(row) => {
                 let key = buckets::member_key(row.id);

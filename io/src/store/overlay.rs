@@ -3,12 +3,13 @@
 //! Readers look here first and into the backend second. A batch leaves only after its commit, so a row is always in one of the two. At most one batch
 //! is on its way, which keeps commits in order.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use detcd_core::ids::Revision;
 
-use super::batch::{Batch, Row};
+use super::batch::{Batch, Row, Rows};
 use super::buckets::Bucket;
 use crate::limits;
 
@@ -89,32 +90,22 @@ impl Overlay {
         change(&self.open).or_else(|| self.sealed.as_deref().and_then(change))
     }
 
-    /// All rows from `start` to `end` (both included), oldest first.
+    /// The rows from `start` to `end` (both included), oldest first.
+    pub fn rows(&self, start: Revision, end: Revision) -> impl Iterator<Item = Cow<'_, Row>> {
+        let batches = self.sealed.as_deref().into_iter().chain([&self.open]);
+        batches.flat_map(move |batch| batch.rows.iter_from(start)).take_while(move |row| row.revision <= end)
+    }
+
+    /// A copy of the rows of each batch, oldest first. It shares their keys and values.
     #[must_use]
-    pub fn rows(&self, start: Revision, end: Revision) -> Vec<Row> {
-        let sealed = self.sealed.as_deref().map_or(&[][..], |batch| batch.rows.as_slice());
-        let wanted = |row: &&Row| start <= row.revision && row.revision <= end;
-        sealed.iter().chain(&self.open.rows).filter(wanted).cloned().collect()
+    pub fn copy_rows(&self) -> Vec<Rows> {
+        self.sealed.as_deref().into_iter().chain([&self.open]).map(|batch| batch.rows.clone()).collect()
     }
 
     /// Where the overlay begins: everything older is in the backend.
     #[must_use]
     pub fn first(&self) -> Option<Revision> {
-        let sealed = self.sealed.as_deref().and_then(|batch| batch.rows.first());
-        sealed.or_else(|| self.open.rows.first()).map(|row| row.revision)
-    }
-
-    /// The next rows from `start` to `end` (both included), oldest first, at most so many.
-    #[must_use]
-    pub fn next_rows(&self, start: Revision, end: Revision, most: usize) -> Vec<Row> {
-        let part = |rows: &[Row]| {
-            let first = rows.partition_point(|row| row.revision < start);
-            rows[first..].iter().take_while(|row| row.revision <= end).take(most).cloned().collect::<Vec<_>>()
-        };
-        let mut rows = self.sealed.as_deref().map(|batch| part(&batch.rows)).unwrap_or_default();
-        rows.extend(part(&self.open.rows));
-        rows.truncate(most);
-        rows
+        self.rows(Revision::default(), Revision::end_of(i64::MAX)).next().map(|row| row.revision)
     }
 
     /// Table changes of one bucket, older batch first, so that the last one of a key counts.

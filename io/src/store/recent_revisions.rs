@@ -41,6 +41,11 @@ impl RecentRevisions {
     /// Adds what one entry did to keys, if anything.
     pub(super) fn absorb(&mut self, writes: &[Write], events: &[Event]) {
         let (Some(bytes_max), Some(first)) = (self.bytes_max, events.first()) else { return };
+        // A large delete has no events, and is read from the store. What is kept must have no gap.
+        if writes.iter().any(|write| matches!(write, Write::Tombstones(_))) {
+            *self = self.emptied();
+            return;
+        }
         let rows = writes.iter().filter(|write| matches!(write, Write::Row { .. } | Write::Tombstone { .. }));
         let changes: Vec<Change> = rows.zip(events).map(|(write, event)| change(write, event)).collect();
         assert_eq!(changes.len(), events.len(), "each event has its row");

@@ -51,12 +51,24 @@ fn written(write: &Write) -> Option<(&Bytes, Option<&Bytes>)> {
     }
 }
 
+/// The keys of a run of tombstones. They are too many to read their rows, so their tenants are counted again.
+fn deleted_in_run(write: &Write) -> impl Iterator<Item = &[u8]> {
+    let run = if let Write::Tombstones(run) = write { Some(run) } else { None };
+    run.into_iter().flat_map(|run| run.iter().map(|(_, key)| key))
+}
+
 impl<B: Backend> ReadView<B> {
     /// Of an outcome that is not absorbed yet.
     pub(crate) fn tenant_changes(&self, outcome: &Outcome) -> Result<Option<TenantChanges>, Fault> {
         let writes = || outcome.writes.iter().filter_map(written);
-        let quotas = writes().filter(|(key, _)| key.starts_with(QUOTAS));
-        let quotas: Vec<_> = quotas.map(|(key, value)| (key.slice(QUOTAS.len()..), value.cloned())).collect();
+        let mut quotas = Vec::new();
+        for write in &outcome.writes {
+            if let Some((key, value)) = written(write).filter(|(key, _)| key.starts_with(QUOTAS)) {
+                quotas.push((key.slice(QUOTAS.len()..), value.cloned()));
+            }
+            let prefixes = deleted_in_run(write).filter_map(|key| key.strip_prefix(QUOTAS));
+            quotas.extend(prefixes.map(|prefix| (Bytes::copy_from_slice(prefix), None)));
+        }
         if quotas.is_empty() && !self.store.has_tenants() {
             return Ok(None);
         }
@@ -73,6 +85,10 @@ impl<B: Backend> ReadView<B> {
                     keys.entry((prefix.clone(), key)).or_insert((prev, None)).1 = value;
                 }
             }
+        }
+        for prefix in outcome.writes.iter().flat_map(deleted_in_run).flat_map(|key| tenants.of(key)) {
+            changes.usage.entry(prefix.clone()).or_default();
+            changes.is_estimated = true;
         }
         drop(tenants);
         for ((prefix, key), (prev, value)) in keys {

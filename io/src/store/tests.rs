@@ -385,7 +385,7 @@ proptest! {
                 match reading.advance().unwrap() {
                     history::Step::Done(chunk) => break chunk,
                     history::Step::More => {}
-                    history::Step::Compacted => panic!("nothing is compacted"),
+                    other => panic!("nothing is compacted or too large: {other:?}"),
                 }
                 twins.seal();
                 twins.commit();
@@ -617,10 +617,10 @@ fn an_overlay_shows_the_newest_of_both_batches() {
     assert_eq!(overlay.row(Revision::new(2, 0)), Some(&row(2, "old")));
     assert_eq!(overlay.row(Revision::new(3, 0)), Some(&row(3, "new")));
     assert_eq!(overlay.row(Revision::new(3, 1)), None);
-    let main = |rows: Vec<Row>| rows.into_iter().map(|row| row.revision.main).collect::<Vec<_>>();
-    assert_eq!(main(overlay.rows(Revision::default(), Revision::new(9, 0))), [2, 3]);
-    assert_eq!(main(overlay.rows(Revision::new(3, 0), Revision::new(3, 0))), [3]);
-    assert_eq!(main(overlay.rows(Revision::new(2, 0), Revision::new(2, 9))), [2]);
+    let main = |start, end| overlay.rows(start, end).map(|row| row.revision.main).collect::<Vec<_>>();
+    assert_eq!(main(Revision::default(), Revision::new(9, 0)), [2, 3]);
+    assert_eq!(main(Revision::new(3, 0), Revision::new(3, 0)), [3]);
+    assert_eq!(main(Revision::new(2, 0), Revision::new(2, 9)), [2]);
     assert_eq!(overlay.table_row(Bucket::Cluster, &"x".into()), Some(None), "removed since");
     assert_eq!(overlay.table_row(Bucket::Cluster, &"y".into()), Some(Some("1".into())));
     assert_eq!(overlay.table_row(Bucket::Cluster, &"z".into()), None);

@@ -61,6 +61,8 @@ struct Current {
     term: Term,
     ticket: Ticket,
     application: ApplyRun,
+    /// The outcome of a large command, while its changes are added to the key index.
+    indexing: Option<Box<Outcome>>,
     counts: Counts,
 }
 
@@ -146,9 +148,19 @@ impl<B: Backend> Applier<B> {
             };
             let Some(mut current) = current else { continue };
             let view = self.store.view();
-            match current.application.advance(&view, budget.keys)? {
+            let step = match current.indexing.take() {
+                Some(outcome) => Step::Done(*outcome),
+                None => current.application.advance(&view, budget.keys)?,
+            };
+            match step {
                 Step::More => {
                     self.current = Some(current);
+                    return Ok(());
+                }
+                Step::Done(outcome)
+                    if budget.keys < outcome.writes.len() && !self.store.index_ahead(&outcome.writes, budget.keys) =>
+                {
+                    self.current = Some(Current { indexing: Some(Box::new(outcome)), ..current });
                     return Ok(());
                 }
                 Step::Done(outcome) => {
@@ -195,7 +207,7 @@ impl<B: Backend> Applier<B> {
             }
             EntryKind::ConfChangeV2 => return Err(Fault::Unbuilt("a joint membership change, which etcd never logs")),
         };
-        Ok(Some(Current { index, term, ticket, application, counts }))
+        Ok(Some(Current { index, term, ticket, application, indexing: None, counts }))
     }
 
     /// Spends an entry that asks for nothing.

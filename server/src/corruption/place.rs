@@ -4,15 +4,16 @@
 
 use bytes::Bytes;
 use detcd_core::ids::MemberId;
+use detcd_core::ids::Revision;
 use detcd_io::store::backend::Backend;
-use detcd_io::store::history::{ChunkSize, HistoryRead, Step};
+use detcd_io::store::history::ChunkSize;
 use detcd_io::turn;
 
 use super::hashes;
 use crate::context::ServerContext;
 
 /// Rows that are read in one step.
-const ROWS: usize = 1_000;
+const STEP: ChunkSize = ChunkSize { rows: 1_000, bytes: 1 << 20 };
 
 /// Where the difference begins.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -59,15 +60,16 @@ async fn differ_at<B: Backend>(member: &ServerContext<B>, other: MemberId, revis
 
 /// The first and the last key that a revision changed here.
 async fn keys_at<B: Backend>(member: &ServerContext<B>, revision: i64) -> Option<[Bytes; 2]> {
-    let mut reading = HistoryRead::new(member.store(), revision, revision, ChunkSize { rows: ROWS, bytes: usize::MAX });
-    loop {
-        match reading.advance().map_err(|fault| member.fail(fault)).ok()? {
-            Step::More => turn::end().await,
-            Step::Compacted => return None,
-            Step::Done(chunk) => {
-                let keys = || chunk.changes.iter().map(|change| &change.kv.key);
-                return Some([keys().min()?.clone(), keys().max()?.clone()]);
-            }
+    let (mut next, mut keys) = (Some(Revision::new(revision, 0)), None::<[Bytes; 2]>);
+    while let Some(first) = next {
+        let read = member.store().changes(first, Revision::end_of(revision), STEP);
+        let read = read.map_err(|fault| member.fail(fault)).ok()?;
+        for key in read.rows.into_iter().map(|(_, change)| change.kv.key) {
+            let [low, high] = keys.unwrap_or_else(|| [key.clone(), key.clone()]);
+            keys = Some([low.min(key.clone()), high.max(key)]);
         }
+        next = read.next;
+        turn::end().await;
     }
+    keys.filter(|_| member.store().compacted() <= revision)
 }

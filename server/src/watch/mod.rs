@@ -419,6 +419,7 @@ impl<B: Backend> Fanout<B> {
             Step::Done(chunk) => self.watchers.on_chunk(&chunk, &mut offer(&self.streams)),
             // The next step ends whoever needed it.
             Step::Compacted => {}
+            Step::TooLarge(_) => unreachable!("revisions have no limit"),
         }
         Ok(())
     }

@@ -360,6 +360,11 @@ impl Replay {
                 buckets::encode_tombstone(key, &mut value);
                 self.add_row(RevisionKey::tombstone(*revision), value);
             }
+            Write::Tombstones(run) => {
+                for (revision, key) in run.iter_from(run.first()) {
+                    self.write(&Write::Tombstone { revision, key });
+                }
+            }
             Write::Member(row) => {
                 self.set(Bucket::Members, &buckets::member_key(row.id), member::encode(row));
             }

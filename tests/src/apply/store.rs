@@ -134,6 +134,10 @@ impl Store {
                     self.index.delete(key, *revision);
                     self.current = revision.main;
                 }
+                Write::Tombstones(run) => {
+                    run.iter().for_each(|(revision, key)| self.index.delete(key, revision));
+                    self.current = run.first().main;
+                }
                 Write::Compacted(revision) => self.compacted = *revision,
                 _ => {}
             }

@@ -104,7 +104,7 @@ impl Generation {
         let others = Bucket::ALL.into_iter().filter(|bucket| *bucket != Bucket::Key);
         let pages =
             self.changed_pages(others, batch.tables.len()) + self.changed_pages([Bucket::Key], batch.dead.len());
-        self.reserve(pages * self.page_bytes + batch.rows.iter().map(row).chain(values).sum::<u64>())
+        self.reserve(pages * self.page_bytes + batch.rows.iter().map(|each| row(&each)).chain(values).sum::<u64>())
     }
 
     pub(super) fn reserve_for_rows(&self, rows: &[RawRow]) -> std::io::Result<()> {
