@@ -306,6 +306,7 @@ impl World {
         assert!(!twin.is_over, "nothing after the end");
         match delivery.what {
             Payload::Compacted { .. } => twin.is_over = true,
+            Payload::Stored { .. } => panic!("no revision is scanned as a large one"),
             Payload::Events { events, revision, .. } => {
                 assert!(!events.is_empty() && events.last().unwrap().kv.modified <= revision);
                 let last = twin.seen.last().map_or(0, |change| change.kv.modified);

@@ -1,4 +1,6 @@
 //! Every bound of the member's machinery, and how they relate. Full always has a defined answer, named beside each.
+//!
+//! Limits in bytes that scale with the machine are shares of the [memory budget](crate::memory).
 
 /// Requests waiting to reach the driver. Full: those of a busy connection get `too many requests`, others wait.
 pub const ASKS_MAX: usize = 4096;
@@ -42,8 +44,6 @@ pub const SHIPPING_ENTRIES_MAX: u64 = 500_000;
 pub const TRIM_ENTRIES_MOST: u64 = CATCH_UP_ENTRIES;
 /// Entries that are forgotten after one batch was applied, which has far fewer. Beyond it: the others go after the next batches.
 pub const TRIM_STEP_MAX: u64 = 2 * TRIM_ENTRIES_MOST;
-/// Bytes of replies that are being prepared or that their clients have not taken yet, all clients together. Beyond it requests wait, then get `too many requests`.
-pub const REPLY_BYTES_MAX: usize = 512 << 20;
 /// Simple tokens that are known. Beyond it: the half goes that was not used for longest, and its clients ask for new ones.
 pub const TOKENS_MAX: usize = 1 << 19;
 /// Passwords that wait to be hashed or compared. Beyond it: `too many requests`.
@@ -70,10 +70,8 @@ pub const WATCH_STREAM_MESSAGES_MAX: usize = 1024;
 pub const WATCH_CHUNK_ROWS: usize = 1_000;
 /// Bytes that laggards are given at once. A revision is never cut.
 pub const WATCH_CHUNK_BYTES: usize = 16 << 20;
-/// The same where [`WATCH_WAITING_BYTES`] leaves no room for that, and what one step reads.
+/// The same while the memory budget has no space for that, and what one step reads.
 pub const WATCH_STEP_BYTES: usize = 1 << 20;
-/// Bytes of changes that all watch streams hold for their clients. Rather than go beyond it, laggards are given less at once.
-pub const WATCH_WAITING_BYTES: usize = 64 << 20;
 /// Calls under way that ask for a lock, and as many that ask to lead an election: most of them wait. Beyond it: `too many requests`.
 pub const OWNERSHIP_CALLS_MAX: usize = 16_384;
 /// Copies of the store that exist at once. Beyond it: who wants one waits until another was taken away.

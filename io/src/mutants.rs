@@ -80,6 +80,8 @@ pub enum Mutant {
     LogBoundedInEntriesOnly,
     /// A reply keeps its room when its client has taken it.
     ReplyRoomKept,
+    /// A response larger than the memory budget is built, and charged only up to its share.
+    LargeResponseUncharged,
     /// A read waits until no applied change waits for its commit.
     ReadsWaitForBatch,
     /// The log of recent revisions takes twice its room.

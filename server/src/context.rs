@@ -16,7 +16,6 @@ use detcd_io::codec::entry::{self, Field};
 use detcd_io::copier::CopierHandle;
 use detcd_io::fault::Fault;
 use detcd_io::handle::{Applied, DriverHandle, ProposeError, WhenFull};
-use detcd_io::limits;
 use detcd_io::peer::Transport;
 use detcd_io::stats::ops::{self, Op};
 use detcd_io::stats::{self, Histogram, Outcomes};
@@ -268,7 +267,7 @@ impl<B: Backend> ServerContext<B> {
     #[must_use]
     pub fn new(parts: ContextParts<B>) -> Self {
         let ContextParts { driver, store, identity, limits, fanout, maintenance, network, auth, faults } = parts;
-        let reply_budget = ReplyBudget::new(limits::REPLY_BYTES_MAX, limits.timeout);
+        let reply_budget = ReplyBudget::new(driver.memory().clone(), limits.timeout);
         let counts = ServiceCounters::default();
         Self {
             inner: Arc::new(Inner {

@@ -22,7 +22,7 @@ use tonic::Status;
 use crate::auth::{Caller, Permit};
 use crate::cluster::forward::Asking;
 use crate::context::ServerContext;
-use crate::respond::reply_budget::{BudgetExhausted, ReplyPermit};
+use crate::respond::reply_budget::ReplyPermit;
 use crate::status::{self, Refused};
 
 /// How often one who waits for the lessor looks again.
@@ -224,16 +224,15 @@ impl<B: Backend> ServerContext<B> {
         }
     }
 
-    async fn lease_keys(&self, id: LeaseId, held: &mut ReplyPermit) -> Result<Vec<Bytes>, Status> {
+    async fn lease_keys(&self, id: LeaseId, held: &mut ReplyPermit<'_>) -> Result<Vec<Bytes>, Status> {
         let mut keys: Vec<Bytes> = Vec::new();
         let mut bytes = 0;
         loop {
             let after = keys.last().cloned();
             let chunk = self.store().lease_keys(id, after.as_deref(), limits::READ_KEYS_PER_TURN);
             let is_last = chunk.len() < limits::READ_KEYS_PER_TURN;
-            bytes += chunk.iter().map(Bytes::len).sum::<usize>();
-            let grown = held.grow_to(bytes).await;
-            grown.map_err(|BudgetExhausted| status::status(status::unanswered(ProposeError::TooManyRequests)))?;
+            bytes += chunk.iter().map(|key| key.len() + size_of::<Bytes>()).sum::<usize>();
+            held.grow_to(bytes).await.map_err(|why| self.reply_budget().refuse(why, None))?;
             keys.extend(chunk);
             if is_last {
                 return Ok(keys);

@@ -215,7 +215,7 @@ impl Metrics {
         auth::add(&mut out, &member.counters().refusals);
         corruption::add(&mut out, &member.counters().corruption, member.store().is_auth_enabled());
         tenants::add(&mut out, member.store());
-        memory::add(&mut out, member.driver().memory());
+        memory::add(&mut out, member);
         kept::add_driver(&mut out, member.driver().gauges().counted());
         peers::add(&mut out, member.identity().member, &self.inner.sources.peers);
         self.inner.alarms.add(&mut out, &member.store().alarms());

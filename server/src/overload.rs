@@ -5,6 +5,10 @@
 use std::time::Duration;
 
 use detcd_io::handle::{ProposeError, WhenFull};
+use detcd_io::memory::{Consumer, MemoryBudget};
+use tonic::Status;
+
+use crate::status;
 
 /// Between two attempts of a request that the driver refused because apply or followers lag.
 const PAUSE: Duration = Duration::from_millis(5);
@@ -14,6 +18,13 @@ const ATTEMPTS_MAX: usize = 400;
 /// Goes with a request whose connection has [many streams](detcd_io::limits::BUSY_CONNECTION_STREAMS) open.
 #[derive(Clone, Copy, Debug)]
 pub struct BusyConnection;
+
+/// Counts a refusal for lack of memory, and returns etcd's status for overload, after which a client may retry.
+#[must_use]
+pub fn over_budget(memory: &MemoryBudget, consumer: Consumer) -> Status {
+    memory.count_refusal(consumer);
+    status::status(status::unanswered(ProposeError::TooManyRequests))
+}
 
 /// Asks the driver, and again while it has too many requests, if the caller may wait. What it refuses for that was not carried out.
 pub(crate) async fn retry<T, F>(when_full: WhenFull, ask: impl Fn() -> F) -> Result<T, ProposeError>

@@ -98,7 +98,7 @@ mod with {
     }
 
     /// Every bug that a single member can have, and what it is.
-    const ALL: [(Mutant, &str); 65] = [
+    const ALL: [(Mutant, &str); 66] = [
         (Mutant::Io(io::Mutant::ReportBeforeSync), "a write is acknowledged before its sync"),
         (Mutant::Raft(raft::Mutant::OwnMatchAtAppend), "an entry is applied before it is in the log (etcd 14370)"),
         (Mutant::Io(io::Mutant::SyncErrorIgnored), "the error of a sync is passed over"),
@@ -142,6 +142,7 @@ mod with {
         (Mutant::Io(io::Mutant::LogNeverTrimmed), "the engine keeps every entry in memory"),
         (Mutant::Io(io::Mutant::LogBoundedInEntriesOnly), "the Raft log in memory is bounded in entries, not in bytes"),
         (Mutant::Io(io::Mutant::ReplyRoomKept), "a reply keeps its room when its client has taken it"),
+        (Mutant::Io(io::Mutant::LargeResponseUncharged), "a response may exceed the memory budget"),
         (Mutant::Io(io::Mutant::ReadsWaitForBatch), "a read waits until no change waits for its commit"),
         (Mutant::Io(io::Mutant::RecentTooLarge), "the recent revisions take twice their room"),
         (Mutant::Core(core::Mutant::NoGrace), "leases are revoked right after a pause, ahead of renewals (etcd 15247)"),

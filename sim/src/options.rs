@@ -481,7 +481,6 @@ impl WatchLoad {
                 messages: pick(dice, &[1, 4, 64, 1_024]),
             },
             chunk: ChunkSize { rows: pick(dice, &[1, 7, 1_000]), bytes: pick(dice, &[500, 20_000, 1 << 20]) },
-            waiting_bytes: 0,
             fragment_bytes: None,
         };
         let mut load = Self {
@@ -506,7 +505,6 @@ impl WatchLoad {
         let (outbox, chunk) = (load.limits.outbox, load.limits.chunk);
         load.limits.chunk =
             ChunkSize { rows: chunk.rows.min(8 * outbox.messages), bytes: chunk.bytes.min(4 * outbox.bytes) };
-        load.limits.waiting_bytes = 4 * outbox.bytes.max(load.limits.chunk.bytes);
         load
     }
 

@@ -61,6 +61,8 @@ pub struct RangeRead {
     kvs: Vec<KeyValue>,
     /// Bytes of keys and values of all results so far, and of the values of candidates.
     held_bytes: usize,
+    /// What results and candidates take besides.
+    overhead_bytes: usize,
 }
 
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
@@ -152,6 +154,7 @@ impl RangeRead {
             count: 0,
             kvs: Vec::new(),
             held_bytes: 0,
+            overhead_bytes: 0,
         })
     }
 
@@ -159,6 +162,12 @@ impl RangeRead {
     #[must_use]
     pub const fn held_bytes(&self) -> usize {
         self.held_bytes
+    }
+
+    /// The same with an estimate of what surrounds each result when it is encoded, and of candidates that wait.
+    #[must_use]
+    pub const fn memory_bytes(&self) -> usize {
+        self.held_bytes + self.overhead_bytes
     }
 
     /// The results so far, which the reply then leaves out. They count only if the read comes to its end.
@@ -248,7 +257,11 @@ impl RangeRead {
         let Some(sort) = *sort else { return self.add_result(view, picked, budget) };
         budget.spend(self.options.pick_cost());
         self.held_bytes += picked.value.len();
-        self.held_bytes -= self.picked.add(sort, self.matched, picked, *limit).map_or(0, |last| last.value.len());
+        self.overhead_bytes += picked.overhead_bytes();
+        if let Some(last) = self.picked.add(sort, self.matched, picked, *limit) {
+            self.held_bytes -= last.value.len();
+            self.overhead_bytes -= last.overhead_bytes();
+        }
         Ok(())
     }
 
@@ -274,6 +287,7 @@ impl RangeRead {
             && let Some(picked) = self.picked.pop_first()
         {
             self.held_bytes -= picked.value.len();
+            self.overhead_bytes -= picked.overhead_bytes();
             // Read long ago, but whoever takes the results has work with its bytes, too.
             budget.bytes = budget.bytes.saturating_sub(picked.value.len());
             self.add_result(view, picked, budget)?;
@@ -294,6 +308,7 @@ impl RangeRead {
             }
         };
         self.held_bytes += kv.key.len() + kv.value.len();
+        self.overhead_bytes += RESULT_OVERHEAD_BYTES;
         self.kvs.push(kv);
         Ok(())
     }
@@ -304,6 +319,8 @@ impl RangeRead {
     }
 }
 
+/// About what an encoded result takes besides its key and value.
+pub const RESULT_OVERHEAD_BYTES: usize = 24;
 /// Bytes of values after which a step ends.
 pub const STEP_BYTES: usize = 1 << 20;
 

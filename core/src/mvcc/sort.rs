@@ -38,6 +38,13 @@ struct Ranked {
     candidate: Candidate,
 }
 
+impl Candidate {
+    /// What it takes while it waits, apart from its value. The nodes of a B-tree may be half empty.
+    pub(super) const fn overhead_bytes(&self) -> usize {
+        self.key.key.len() + 2 * size_of::<Ranked>()
+    }
+}
+
 impl Sort {
     pub(super) fn of(target: SortTarget, order: SortOrder) -> Option<Self> {
         match (target, order) {

@@ -30,6 +30,8 @@ pub struct StreamRead {
     after: Option<Bytes>,
     picked: Vec<KeyAt>,
     kvs: Vec<KeyValue>,
+    /// Of the values in `kvs`.
+    bytes: usize,
     count: i64,
 }
 
@@ -58,6 +60,10 @@ enum Values {
     Read,
     LeftOut,
 }
+
+/// Bytes of values at which a chunk ends, however many keys it was to have. Their number is a guess from the values
+/// before, which may have been far smaller.
+pub const CHUNK_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 enum Stage {
@@ -94,6 +100,7 @@ impl StreamRead {
             after: None,
             picked: Vec::new(),
             kvs: Vec::new(),
+            bytes: 0,
             count: 0,
         })
     }
@@ -135,7 +142,7 @@ impl StreamRead {
             if let Stage::Reading(tail) = self.stage
                 && self.read(view, &mut budget)?
             {
-                match tail {
+                match if self.kvs.len() < self.picked.len() { self.cut() } else { tail } {
                     Tail::Chunk => return Ok(Progress::Done(self.chunk())),
                     Tail::Uncounted => self.stage = Stage::Counting,
                     Tail::Nothing => return Ok(Progress::Done(self.last_chunk(false))),
@@ -164,7 +171,7 @@ impl StreamRead {
     }
 
     fn read<V: View>(&mut self, view: &V, budget: &mut usize) -> Result<bool, V::Fault> {
-        while self.kvs.len() < self.picked.len() && *budget > 0 {
+        while self.kvs.len() < self.picked.len() && self.bytes < CHUNK_BYTES_MAX && *budget > 0 {
             *budget -= 1;
             let KeyAt { key, facts } = &self.picked[self.kvs.len()];
             self.kvs.push(match self.values {
@@ -178,8 +185,15 @@ impl StreamRead {
                     lease: LeaseId(0),
                 },
             });
+            self.bytes += self.kvs.last().map_or(0, |kv| kv.value.len());
         }
-        Ok(self.kvs.len() == self.picked.len())
+        Ok(self.kvs.len() == self.picked.len() || CHUNK_BYTES_MAX <= self.bytes)
+    }
+
+    /// Ends the chunk before the picked keys that are not read yet. The next chunk picks them again.
+    fn cut(&mut self) -> Tail {
+        self.after = self.kvs.last().map(|kv| kv.key.clone());
+        Tail::Chunk
     }
 
     fn count_rest(&mut self, view: &impl View, budget: &mut usize) -> bool {
@@ -200,6 +214,7 @@ impl StreamRead {
     fn chunk(&mut self) -> StreamChunk {
         let kvs = core::mem::take(&mut self.kvs);
         self.picked.clear();
+        self.bytes = 0;
         self.left -= kvs.len();
         self.count += kvs.len() as i64;
         self.stage = Stage::Picking(None);

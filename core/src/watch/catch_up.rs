@@ -25,6 +25,9 @@ pub struct HistoryChunk {
     pub changes: Vec<Change>,
 }
 
+/// Selections of one chunk that are kept for sharing. Each may be as large as the chunk.
+const SELECTIONS_MAX: usize = 32;
+
 const LAST: WatcherId = WatcherId { stream: super::StreamId(u64::MAX), id: i64::MAX };
 const FIRST: WatcherId = WatcherId { stream: super::StreamId(0), id: i64::MIN };
 
@@ -70,8 +73,7 @@ impl Watchers {
     /// A chunk was read: everybody whose cursor lies in it gets its part.
     pub fn on_chunk(&mut self, chunk: &HistoryChunk, deliver: &mut impl FnMut(Delivery) -> SendResult) {
         assert!(chunk.from <= chunk.upto && chunk.upto <= self.position, "only what followers were offered is read");
-        let inside = (chunk.from, FIRST)..=(chunk.upto, LAST);
-        let readers: Vec<WatcherId> = self.laggards.range(inside).map(|(_, id)| *id).collect();
+        let readers = self.laggards_within(chunk.from, chunk.upto);
         let mut parts = Parts::new(chunk, self.select_for(&readers, &chunk.changes));
         for id in readers {
             let group = self.registry.home(id);
@@ -91,8 +93,13 @@ impl Watchers {
         self.turn = chunk.upto + 1;
     }
 
+    /// The unsynced watchers whose cursors are from `from` to `upto`.
+    pub(super) fn laggards_within(&self, from: i64, upto: i64) -> Vec<WatcherId> {
+        self.laggards.range((from, FIRST)..=(upto, LAST)).map(|(_, id)| *id).collect()
+    }
+
     /// A laggard was offered everything below `next`.
-    fn move_on(&mut self, id: WatcherId, cursor: i64, next: i64, taken: SendResult) {
+    pub(super) fn move_on(&mut self, id: WatcherId, cursor: i64, next: i64, taken: SendResult) {
         self.laggards.remove(&(cursor, id));
         if taken == SendResult::Full && !mutated!(OverflowDropsTail) {
             self.stream(id.stream).stalled.insert(id.id);
@@ -121,7 +128,7 @@ impl Watchers {
         selected
     }
 
-    fn watcher(&mut self, id: WatcherId) -> &mut super::Watcher {
+    pub(super) fn watcher(&mut self, id: WatcherId) -> &mut super::Watcher {
         self.registry.get_mut(id).expect("laggards are known")
     }
 }
@@ -143,6 +150,9 @@ impl<'a> Parts<'a> {
         let changes = &self.chunk.changes;
         let picked = self.selected.get(&group).map_or(&[][..], Vec::as_slice);
         let first = picked.partition_point(|place| changes[*place].kv.modified < cursor);
+        if SELECTIONS_MAX < self.made.len() {
+            self.made.pop_first();
+        }
         let make = || {
             let wanted = picked[first..].iter().map(|place| &changes[*place]);
             Arc::new(wanted.filter(|change| filter.passes(change.kind)).cloned().collect())

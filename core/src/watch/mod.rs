@@ -13,6 +13,7 @@
 pub mod catch_up;
 pub mod fragment;
 pub mod interval;
+mod large;
 mod live;
 pub mod progress;
 pub mod registry;
@@ -31,6 +32,7 @@ use crate::mvcc::key_range::{KeyRange, KeyRangeEnd};
 use crate::mvcc::view::KeyValue;
 
 pub use self::catch_up::HistoryChunk;
+pub use self::large::LargeRevision;
 pub use self::watcher::{Events, Filter, Selection, WatchOptions};
 
 /// A stream of watchers: one client connection's worth of them.
@@ -98,11 +100,31 @@ pub enum Payload {
         /// How it wants them.
         interest: WatchOptions,
     },
+    /// Changes of a revision that is too large to hold in memory.
+    Stored {
+        /// The revision in the response's header.
+        revision: i64,
+        /// Where the changes are.
+        events: StoredEvents,
+        /// How the watcher wants them.
+        interest: WatchOptions,
+    },
     /// Nothing more: what it needs next is compacted.
     Compacted {
         /// The revision of the compaction.
         compacted: i64,
     },
+}
+
+/// A watcher's changes in the store: the rows from `first` to `last` that match its key range and its filter.
+#[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
+pub struct StoredEvents {
+    /// The first row to read.
+    pub first: Revision,
+    /// The last row to read.
+    pub last: Revision,
+    /// How many rows match; at least one.
+    pub count: usize,
 }
 
 /// Whether a stream took a delivery.
@@ -252,7 +274,7 @@ impl Watchers {
         if create.start < 0 {
             return Err(CreateError::NegativeStart);
         }
-        let span = span(create.key, &create.range_end);
+        let span = create.span();
         if matches!(&span.end, KeyRangeEnd::Before(end) if *end <= span.key) {
             return Err(CreateError::EmptyRange);
         }
@@ -318,10 +340,13 @@ impl Watchers {
     }
 }
 
-/// The keys that a watch request means: an empty key is the smallest one.
-fn span(key: Bytes, range_end: &Bytes) -> KeyRange {
-    let key = if key.is_empty() { Bytes::from_static(b"\0") } else { key };
-    KeyRange::parse(&key, range_end)
+impl Create {
+    /// The watched keys. An empty key means the smallest one.
+    #[must_use]
+    pub fn span(&self) -> KeyRange {
+        let key = if self.key.is_empty() { &Bytes::from_static(b"\0") } else { &self.key };
+        KeyRange::parse(key, &self.range_end)
+    }
 }
 
 impl Change {

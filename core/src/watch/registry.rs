@@ -36,6 +36,11 @@ impl Registry {
         self.homes.len()
     }
 
+    /// The number of the newest group.
+    pub(super) const fn last_group(&self) -> GroupId {
+        self.last_group
+    }
+
     pub(super) fn contains(&self, id: WatcherId) -> bool {
         self.homes.contains_key(&id)
     }

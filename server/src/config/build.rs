@@ -94,7 +94,7 @@ pub fn build(
             json_gateway: settings.switch("enable-grpc-gateway"),
         },
         store: store(settings, &memory)?,
-        watch: watch(settings, lines),
+        watch: watch(settings, &memory, lines),
         logging,
         warnings: warnings(settings),
         auth: tokens::build(settings, open, lines)?,
@@ -248,7 +248,7 @@ fn sweeps(settings: &Settings) -> CompactionPace {
 const PROGRESS_INTERVAL: Duration = Duration::from_mins(10);
 const PROGRESS_INTERVAL_LEAST: Duration = Duration::from_millis(100);
 
-fn watch(settings: &Settings, lines: &mut Vec<Line>) -> Watch {
+fn watch(settings: &Settings, memory: &Shares, lines: &mut Vec<Line>) -> Watch {
     // Zero or less keeps the default, as in etcd.
     let asked = u64::try_from(settings.nanos("watch-progress-notify-interval")).ok().filter(|nanos| *nanos > 0);
     let mut progress_interval = asked.map_or(PROGRESS_INTERVAL, Duration::from_nanos);
@@ -257,5 +257,5 @@ fn watch(settings: &Settings, lines: &mut Vec<Line>) -> Watch {
         let message = "adjusting watch progress notify interval to minimum period";
         lines.push(Line::new(Severity::Warn, message).with("min-watch-progress-notify-interval", "100ms"));
     }
-    Watch { progress_interval, limits: watch::Limits::default() }
+    Watch { progress_interval, limits: watch::Limits::within(memory) }
 }

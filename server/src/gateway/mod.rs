@@ -7,6 +7,7 @@
 
 mod answers;
 mod headers;
+mod metered_socket;
 mod requests;
 mod routes;
 mod status;
@@ -76,7 +77,7 @@ impl Gateway {
             return Err(Status::unimplemented("Method Not Allowed"));
         }
         let (headers, patience) = headers::forwarded(&head.headers)?;
-        let requests = Requests::new(body, method.input, self.json_max);
+        let requests = Requests::new(body, method.input, self.json_max, self.services.memory().clone());
         let body = if method.takes_stream { Body::new(requests) } else { Body::from(requests.single().await?) };
         let mut request = Request::new(body);
         *request.method_mut() = Method::POST;

@@ -4,6 +4,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use axum::body::{Body, Bytes, HttpBody};
+use detcd_io::memory::MemoryBudget;
 use detcd_proto::schema::Message;
 use detcd_server::json::to_proto::encode;
 use detcd_server::json::values::{Unreadable, Values};
@@ -11,6 +12,7 @@ use http_body::Frame;
 use tonic::Status;
 
 use crate::transport::unread_body;
+use crate::transport::upload::Upload;
 
 /// One byte that says that nothing is compressed, and four for the length.
 pub(super) const PREFIX_BYTES: usize = 5;
@@ -23,35 +25,45 @@ pub(super) struct Requests {
     /// What has come and was not looked at.
     waiting: Bytes,
     has_ended: bool,
+    upload: Upload,
 }
 
 impl Requests {
     /// Messages from a body, each with up to `json_max` bytes there.
-    pub(super) fn new(body: Body, message: &'static Message, json_max: usize) -> Self {
-        Self { body, message, values: Values::new(json_max), waiting: Bytes::new(), has_ended: false }
+    pub(super) fn new(body: Body, message: &'static Message, json_max: usize, memory: MemoryBudget) -> Self {
+        let (values, upload) = (Values::new(json_max), Upload::new(memory));
+        Self { body, message, values, waiting: Bytes::new(), has_ended: false, upload }
     }
 
     /// The one message of a request that has only one. What follows it is of no interest, as in etcd, but waited for: by WebSocket, a client is answered when it has ended its side.
     pub(super) async fn single(mut self) -> Result<Bytes, Status> {
-        let value = std::future::poll_fn(|context| self.poll_value(context)).await?;
+        let value = std::future::poll_fn(|context| self.poll_value(context, true)).await?;
         let message = match value {
             Some(value) => framed(&value, self.message)?,
             None => Bytes::from_static(&[0; PREFIX_BYTES]),
         };
-        unread_body::take(self.body).await;
-        Ok(message)
+        tokio::select! {
+            biased;
+            () = unread_body::take(self.body) => Ok(message),
+            refusal = std::future::poll_fn(|context| self.upload.poll_refusal(message.len(), context)) => Err(refusal),
+        }
     }
 
-    /// The next value, if there is one.
-    fn poll_value(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Vec<u8>>, Status>> {
+    /// The next value, if there is one. Unless one `is_expected`, the client may be idle before it begins.
+    fn poll_value(&mut self, context: &mut Context<'_>, is_expected: bool) -> Poll<Result<Option<Vec<u8>>, Status>> {
         loop {
             if let Some(value) = self.values.next(&mut self.waiting).map_err(refused)? {
+                self.upload.finish();
                 return Poll::Ready(Ok(Some(value)));
             }
             if self.has_ended {
                 return Poll::Ready(self.values.last().map_err(refused));
             }
-            match ready!(Pin::new(&mut self.body).poll_frame(context)) {
+            let frame = Pin::new(&mut self.body).poll_frame(context);
+            if frame.is_pending() && (is_expected || 0 < self.values.buffered()) {
+                return self.upload.poll_refusal(self.values.buffered(), context).map(Err);
+            }
+            match ready!(frame) {
                 Some(Ok(frame)) => self.waiting = frame.into_data().unwrap_or_default(),
                 // A client that is gone has nothing more to say.
                 Some(Err(_)) | None => self.has_ended = true,
@@ -84,11 +96,11 @@ impl HttpBody for Requests {
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = &mut *self;
-        let next = ready!(this.poll_value(context));
+        let next = ready!(this.poll_value(context, false));
         let message = next.and_then(|value| value.map(|value| framed(&value, this.message)).transpose());
         Poll::Ready(match message {
             Ok(message) => message.map(|message| Ok(Frame::data(message))),
-            Err(status) if status.code() == tonic::Code::ResourceExhausted => Some(Err(status)),
+            Err(status) if status.code() != tonic::Code::InvalidArgument => Some(Err(status)),
             // As in etcd, what cannot be read ends the requests; what was asked before is answered.
             Err(status) => {
                 tracing::debug!(error = status.message(), "a request in JSON cannot be read");
@@ -100,6 +112,7 @@ impl HttpBody for Requests {
 
 #[cfg(test)]
 mod tests {
+    use detcd_io::memory::Consumer;
     use detcd_proto::etcdserverpb::LeaseKeepAliveRequest;
     use detcd_proto::schema::METHODS;
     use http_body_util::BodyExt as _;
@@ -114,7 +127,7 @@ mod tests {
         let method = METHODS.iter().find(|method| method.path.ends_with("/LeaseKeepAlive")).unwrap();
         let pieces: Vec<_> = text.as_bytes().chunks(3).map(Bytes::copy_from_slice).collect();
         let stream = tokio_stream::iter(pieces.into_iter().map(Ok::<_, std::convert::Infallible>));
-        Requests::new(Body::from_stream(stream), method.input, ROOM)
+        Requests::new(Body::from_stream(stream), method.input, ROOM, MemoryBudget::default())
     }
 
     fn id(frame: &[u8]) -> i64 {
@@ -135,6 +148,17 @@ mod tests {
         assert_eq!(refused(r#"{"ID":true}"#).await, (Code::InvalidArgument, expected.to_owned()));
         let expected = "the JSON of a message has more than 100 bytes";
         assert_eq!(refused(&"[".repeat(101)).await, (Code::ResourceExhausted, expected.to_owned()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_incomplete_value_is_charged_and_times_out() {
+        let (memory, method) = (MemoryBudget::default(), &METHODS[0]);
+        let begun =
+            tokio_stream::once(Ok::<_, std::convert::Infallible>(format!("{{\"key\":\"{}", "a".repeat(50_000))));
+        let body = Body::from_stream(tokio_stream::StreamExt::chain(begun, tokio_stream::pending()));
+        let refused = Requests::new(body, method.input, 1 << 20, memory.clone()).single().await.unwrap_err();
+        assert_eq!(refused.code(), Code::DeadlineExceeded);
+        assert!(50_000 < memory.peak(Consumer::Requests) && memory.used(Consumer::Requests) == 0);
     }
 
     #[tokio::test]

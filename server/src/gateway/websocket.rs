@@ -6,6 +6,7 @@ use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
@@ -29,8 +30,10 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 
 use super::Gateway;
+use super::metered_socket::MeteredSocket;
 use crate::http::text;
 use crate::transport::takeover::Takeover;
+use crate::transport::upload::Upload;
 use crate::transport::write_buffer::BufferedSocket;
 
 /// What stands behind a client's key, by RFC 6455.
@@ -113,11 +116,18 @@ async fn talk(gateway: Arc<Gateway>, asked: Request<()>, socket: BufferedSocket)
         .write_buffer_size(0)
         .max_message_size(Some(gateway.json_max))
         .max_frame_size(Some(gateway.json_max));
+    let unparsed = Arc::new(AtomicUsize::new(0));
+    let socket = MeteredSocket {
+        socket,
+        unparsed: Arc::clone(&unparsed),
+        upload: Upload::new(gateway.services.memory().clone()),
+    };
     let socket = WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await;
     let (mut sink, mut messages) = socket.split();
     let (requests, body) = mpsc::channel::<Result<Bytes, Infallible>>(1);
     let mut listening = pin!(async move {
         while let Some(Ok(message)) = messages.next().await {
+            unparsed.store(0, Ordering::Relaxed);
             if message.is_text() || message.is_binary() {
                 // Nobody may want more of them; the answers go on.
                 let _ = requests.send(Ok(message.into_data())).await;

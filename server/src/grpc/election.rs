@@ -138,20 +138,21 @@ impl<B: Backend> Observer<B> {
     async fn candidate(&self, name: &Bytes, revision: i64) -> Result<Option<KeyValue>, Status> {
         let puts = Filter { no_put: false, no_delete: true };
         let create = changes(prefix(name), prefix_end(name), revision + 1, puts);
-        let watcher = self.owners.member.watch(&self.caller, create, self.wants_leader).await?;
+        let mut watcher = self.owners.member.watch(&self.caller, create, self.wants_leader).await?;
         Ok(watcher.next().await?.and_then(|(_, events)| events.first().map(|change| change.kv.clone())))
     }
 
     /// Tells what a leader proclaims until its key is deleted. Says whether there is still somebody to tell.
     async fn follow(&mut self, key: Bytes, revision: i64) -> Result<bool, Status> {
         let create = changes(key, Bytes::new(), revision + 1, Filter::default());
-        let watcher = self.owners.member.watch(&self.caller, create, self.wants_leader).await?;
+        let member = self.owners.member.clone();
+        let mut watcher = member.watch(&self.caller, create, self.wants_leader).await?;
         while let Some((revision, events)) = watcher.next().await? {
-            for change in events.iter() {
+            for change in events {
                 if change.kind == EventKind::Delete {
                     return Ok(true);
                 }
-                if !self.tell(change.kv.clone(), revision).await {
+                if !self.tell(change.kv, revision).await {
                     return Ok(false);
                 }
             }

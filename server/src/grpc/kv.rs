@@ -27,11 +27,12 @@ use crate::context::{ServerContext, respond};
 use crate::quota::Cost;
 use crate::respond::chunked_reply::AcceptsChunks;
 use crate::respond::reply::{ReplyBuilder, key_value, range_response};
+use crate::respond::reply_budget::{ReplyPermit, SharedPermit};
 use crate::status;
 use crate::timeline::Phase;
 
 /// Chunks of a range stream that may wait for its client.
-const STREAM_CHUNKS_MAX: usize = 2;
+const STREAM_CHUNKS_MAX: usize = 1;
 
 /// The service over a member.
 pub struct KvService<B> {
@@ -69,7 +70,7 @@ impl<B: Backend> KvService<B> {
         validate::delete_range(&checked).map_err(refuse)?;
         let (reply, _pin) = self.apply(caller, (Field::DeleteRange, &Command::DeleteRange(checked)), &request).await?;
         let Reply::DeleteRange(reply) = reply else { unreachable!("a delete is answered by one, not by {reply:?}") };
-        let mut replier = ReplyBuilder::new(&self.member, chunks);
+        let mut replier = ReplyBuilder::new(&self.member, chunks).after_write(reply.revision);
         let mut response = replier.delete_range(&reply).await?;
         caller.enter(Phase::Other);
         response.header = Some(self.member.header(reply.revision));
@@ -90,7 +91,8 @@ impl<B: Backend> KvService<B> {
             Err(Rejected::DuplicateKey) if mutated!(DuplicateKeysTaken) => {}
             checked => checked.map_err(refuse)?,
         }
-        let (reply, _pin) = if checked.is_read_only() {
+        let is_read_only = checked.is_read_only();
+        let (reply, _pin) = if is_read_only {
             self.member.admit(caller, Action::ReadTxn(&checked)).await?;
             let asked = Instant::now();
             let _pin = self.member.until_readable(caller, checked.is_serializable()).await?;
@@ -105,7 +107,8 @@ impl<B: Backend> KvService<B> {
             self.member.recheck_quota(cost).await?;
             (reply, pin)
         };
-        let mut replier = ReplyBuilder::new(&self.member, chunks);
+        let replier = ReplyBuilder::new(&self.member, chunks);
+        let mut replier = if is_read_only { replier } else { replier.after_write(reply.revision) };
         let mut response = replier.txn(&reply).await?;
         caller.enter(Phase::Other);
         response.header = Some(self.member.header(reply.revision));
@@ -180,13 +183,19 @@ impl<B: Backend> Kv for KvService<B> {
         let read = StreamRead::new(&request, &ReadPoint::now(&view)).map_err(refuse)?;
         let (chunks, stream) = mpsc::channel(STREAM_CHUNKS_MAX);
         let member = self.member.clone();
+        let (mut response, kept) = (Response::new(ReceiverStream::new(stream)), SharedPermit::default());
+        response.extensions_mut().insert(SharedPermit::clone(&kept));
         tokio::spawn(async move {
-            if let Err(status) = stream_range(&member, &permit, read, &chunks).await {
+            let mut held = member.reply_budget().enter();
+            let streamed = stream_range(&member, &permit, read, &mut held, &chunks).await;
+            // The last chunks are still queued.
+            held.into_charge().map(|charge| kept.set(charge));
+            if let Err(status) = streamed {
                 // The client may be gone, too.
                 let _ = chunks.send(Err(status)).await;
             }
         });
-        respond(ReceiverStream::new(stream))
+        Ok(response)
     }
 
     async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
@@ -199,10 +208,19 @@ impl<B: Backend> Kv for KvService<B> {
         let (reply, _pin) = self.apply(&caller, (Field::Put, &Command::Put(checked)), &request).await?;
         let Reply::Put(reply) = reply else { unreachable!("a put is answered by a put, not by {reply:?}") };
         self.member.recheck_quota(cost).await?;
-        let mut response = ReplyBuilder::new(&self.member, None).put(&reply)?;
-        caller.enter(Phase::Other);
-        response.header = Some(self.member.header(reply.revision));
-        respond(response)
+        let header = Some(self.member.header(reply.revision));
+        if reply.prev.is_none() {
+            caller.enter(Phase::Other);
+            return respond(pb::PutResponse { header, prev_kv: None });
+        }
+        // Boxed, so that it does not enlarge the future of every put.
+        Box::pin(async {
+            let mut replier = ReplyBuilder::new(&self.member, None).after_write(reply.revision);
+            let response = replier.put(&reply).await?;
+            caller.enter(Phase::Other);
+            replier.respond(pb::PutResponse { header, ..response })
+        })
+        .await
     }
 
     async fn delete_range(
@@ -244,6 +262,7 @@ async fn stream_range<B: Backend>(
     member: &ServerContext<B>,
     permit: &Permit,
     mut read: StreamRead,
+    held: &mut ReplyPermit<'_>,
     chunks: &mpsc::Sender<Result<pb::RangeStreamResponse, Status>>,
 ) -> Result<(), Status> {
     let mut size = ChunkSize::new(member.limits().request_bytes_max);
@@ -266,7 +285,12 @@ async fn stream_range<B: Backend>(
                     more: chunk.end.as_ref().is_some_and(|end| end.more),
                     count: chunk.end.as_ref().map_or(0, |end| end.count),
                 };
-                size.on_chunk(prost::Message::encoded_len(&response));
+                let encoded = prost::Message::encoded_len(&response);
+                size.on_chunk(encoded);
+                // This chunk and a queued one are decoded, and the transport holds an encoded one.
+                let bytes = 3 * encoded + 2 * size_of_val(response.kvs.as_slice());
+                held.grow_to(bytes).await.map_err(|why| member.reply_budget().refuse(why, None))?;
+                held.pause();
                 let message = pb::RangeStreamResponse { range_response: Some(response) };
                 if chunks.send(Ok(message)).await.is_err() || is_last {
                     return Ok(());

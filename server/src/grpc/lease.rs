@@ -132,12 +132,13 @@ impl<B: Backend> Lease for LeaseService<B> {
         let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
         let seen = self.member.look_at_lease(&caller, LeaseId(id), keys).await?;
         let response = pb::LeaseTimeToLiveResponse { header: self.header(), id, ..Default::default() };
-        respond(match seen {
+        let response = match seen {
             None => pb::LeaseTimeToLiveResponse { ttl: -1, ..response },
             Some(LeaseSeen { left, ttl, keys }) => {
                 pb::LeaseTimeToLiveResponse { ttl: left, granted_ttl: ttl, keys, ..response }
             }
-        })
+        };
+        self.member.reply_budget().respond(response).await
     }
 
     async fn lease_leases(
@@ -147,7 +148,7 @@ impl<B: Backend> Lease for LeaseService<B> {
         let caller = self.member.check_metadata(&request)?;
         let leases =
             self.member.list_leases(&caller).await?.into_iter().map(|id| pb::LeaseStatus { id: id.0 }).collect();
-        respond(pb::LeaseLeasesResponse { header: self.header(), leases })
+        self.member.reply_budget().respond(pb::LeaseLeasesResponse { header: self.header(), leases }).await
     }
 }
 

@@ -77,6 +77,12 @@ impl Values {
         }
     }
 
+    /// The bytes of an incomplete value that are kept.
+    #[must_use]
+    pub const fn buffered(&self) -> usize {
+        self.text.len()
+    }
+
     fn take(&mut self) -> Vec<u8> {
         self.scanner = Scanner::new();
         std::mem::take(&mut self.text)

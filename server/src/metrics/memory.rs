@@ -1,10 +1,16 @@
 //! The memory budget, by consumer.
 
 use detcd_io::memory::{Consumer, MemoryBudget};
+use detcd_io::store::backend::Backend;
+use detcd_server::context::ServerContext;
 
 use super::families::Families;
 
-pub(super) fn add(out: &mut Families, budget: &MemoryBudget) {
+pub(super) fn add<B: Backend>(out: &mut Families, member: &ServerContext<B>) {
+    let budget = member.driver().memory();
+    // These two enforce their limits themselves.
+    budget.record(Consumer::Apply, member.store().pending().1);
+    budget.record(Consumer::WatchCache, member.store().recent_bytes());
     let mut gauges = |name, help, bytes: fn(&MemoryBudget, Consumer) -> usize| {
         let mut series = out.gauges(name, help);
         for consumer in Consumer::ALL {

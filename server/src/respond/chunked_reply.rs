@@ -4,14 +4,21 @@
 //! are encoded ahead, and the rest is put around them at the end. Invariant: the pieces' bytes are the message's.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
+use detcd_io::memory::Charge;
 use detcd_proto::etcdserverpb::response_op::Response;
 use detcd_proto::etcdserverpb::{DeleteRangeResponse, PutResponse, RangeResponse, ResponseOp, TxnResponse};
 use detcd_proto::mvccpb::KeyValue;
 use prost::Message;
 use tonic::Status;
+
+use super::reply_budget::ReplyBudget;
+
+/// How long a client may leave a response unread while memory is short.
+const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Of a piece: it ends with the first key and value that reach beyond.
 const PIECE_BYTES: usize = 64 * 1024;
@@ -26,13 +33,53 @@ pub struct AcceptsChunks;
 
 /// In the extensions of a response: what is to be sent in place of its message. It is taken once; clones share what is left.
 #[derive(Clone, Debug)]
-pub struct ChunkedReply(Arc<Mutex<VecDeque<Vec<u8>>>>);
+pub struct ChunkedReply(Arc<Mutex<Unsent>>);
+
+#[derive(Debug)]
+struct Unsent {
+    /// `None` once they were dropped because the client stalled.
+    pieces: Option<VecDeque<Vec<u8>>>,
+    charge: Option<Charge>,
+}
 
 impl ChunkedReply {
     /// The next bytes of the message with its prefix.
     #[must_use]
-    pub fn next(&self) -> Option<Bytes> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).pop_front().map(Bytes::from)
+    pub fn next(&self) -> Option<Result<Bytes, Status>> {
+        let Unsent { pieces, charge } = &mut *self.lock();
+        let Some(pieces) = pieces else {
+            let text =
+                "etcdserver: the response was dropped, because its client stopped reading while memory was short";
+            return Some(Err(Status::resource_exhausted(text)));
+        };
+        let piece = pieces.pop_front()?;
+        if let Some(charge) = charge {
+            charge.shrink_to(charge.bytes().saturating_sub(piece.len()));
+        }
+        Some(Ok(piece.into()))
+    }
+
+    /// Holds `charge` for what is unsent. While `budget` is tight, a client that stops reading loses its response:
+    /// otherwise it could block all large reads for good.
+    pub fn hold(&self, charge: Option<Charge>, budget: ReplyBudget) {
+        self.lock().charge = charge;
+        let unsent = Arc::downgrade(&self.0);
+        tokio::spawn(async move {
+            let mut before = None;
+            while let Some(reply) = unsent.upgrade().map(Self) {
+                let left = reply.lock().pieces.as_ref().map_or(0, VecDeque::len);
+                if before.replace(left) == Some(left) && 0 < left && budget.is_tight() {
+                    *reply.lock() = Unsent { pieces: None, charge: None };
+                    return budget.count_refusal();
+                }
+                drop(reply);
+                tokio::time::sleep(STALL_TIMEOUT).await;
+            }
+        });
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Unsent> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -93,7 +140,7 @@ impl EncodedLists {
         let length = u32::try_from(message.bytes).map_err(too_long)?;
         // One byte says that nothing is compressed.
         let whole = Pieces::from([&[0][..], &length.to_be_bytes()].concat()).then(message);
-        Ok(Some(ChunkedReply(Arc::new(Mutex::new(whole.encoded)))))
+        Ok(Some(ChunkedReply(Arc::new(Mutex::new(Unsent { pieces: Some(whole.encoded), charge: None })))))
     }
 
     /// All of the next list, which ends with `rest`.
@@ -229,6 +276,7 @@ const fn field_key(number: u8) -> u8 {
 mod tests {
     use std::fmt::Debug;
 
+    use detcd_io::memory::{Consumer, MemoryBudget, Shares};
     use detcd_proto::etcdserverpb::ResponseHeader;
     use proptest::collection::vec;
     use proptest::prelude::*;
@@ -314,7 +362,7 @@ mod tests {
             assert_eq!(&rest, whole);
             return 0;
         };
-        let pieces: Vec<_> = std::iter::from_fn(|| reply.next()).collect();
+        let pieces: Vec<_> = std::iter::from_fn(|| reply.next()).map(Result::unwrap).collect();
         assert!(pieces.iter().all(|piece| (1..PIECE_BYTES + VALUE_BYTES_MAX + SHORT_BYTES).contains(&piece.len())));
         let message = whole.encode_to_vec();
         assert!(pieces.concat() == [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat());
@@ -348,6 +396,23 @@ mod tests {
         let responses = vec![ResponseOp { response: Some(Response::ResponseRange(found)) }; 100];
         let whole = TxnResponse { responses, ..TxnResponse::default() };
         assert_eq!(check(&whole, |rest, lists| begin_all(rest, &mut vec![1; 200], lists)), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stalled_client_loses_its_response_only_while_memory_is_short() {
+        for (charged, is_dropped) in [(300_000, false), (600_000, true)] {
+            let memory = MemoryBudget::new(Shares::default().with(Consumer::Responses, 1_000_000));
+            let mut lists = EncodedLists::default();
+            lists.extend(List::Found, &[KeyValue::default()]);
+            let reply = lists.finish(&mut RangeResponse::default()).unwrap().unwrap();
+            reply.hold(
+                memory.try_charge(Consumer::Responses, charged),
+                ReplyBudget::new(memory.clone(), Duration::ZERO),
+            );
+            tokio::time::sleep(3 * STALL_TIMEOUT).await;
+            assert_eq!(memory.used(Consumer::Responses) == 0, is_dropped);
+            assert_eq!(reply.next().unwrap().is_err(), is_dropped);
+        }
     }
 
     #[test]

@@ -7,11 +7,10 @@ use std::sync::Arc;
 use detcd_core::apply::permit::Action;
 use detcd_core::command::RangeRequest;
 use detcd_core::ids::Revision;
-use detcd_core::mvcc::range::STEP_BYTES;
+use detcd_core::mvcc::range::{RESULT_OVERHEAD_BYTES, STEP_BYTES};
 use detcd_core::mvcc::{KeyValue, Progress, RangeRead, RangeReply, ReadPoint, View as _};
 use detcd_core::reply::{DeleteRangeReply, OpReply, PutReply, RangeAt, Rejected, TxnReply};
 use detcd_io::clock::Instant;
-use detcd_io::handle::ProposeError;
 use detcd_io::limits;
 use detcd_io::mutants::mutated;
 use detcd_io::stats::{add, slow};
@@ -26,7 +25,7 @@ use tonic::{Response, Status};
 use crate::auth::Caller;
 use crate::context::ServerContext;
 use crate::respond::chunked_reply::{AcceptsChunks, EncodedLists, HasLists, LEAST_BYTES, List};
-use crate::respond::reply_budget::{BudgetExhausted, ReplyPermit};
+use crate::respond::reply_budget::{ReplyPermit, SharedPermit};
 use crate::status;
 use crate::timeline::Phase;
 
@@ -54,7 +53,9 @@ fn revision_header(revision: i64) -> Option<pb::ResponseHeader> {
 pub struct ReplyBuilder<'a, B> {
     member: &'a ServerContext<B>,
     view: ReadView<B>,
-    held: ReplyPermit,
+    held: ReplyPermit<'a>,
+    /// The revision of the write that is answered, if it is one.
+    applied: Option<i64>,
     held_bytes: usize,
     /// Read since others last had their turn, apart from the steps of a range.
     turn_bytes: usize,
@@ -67,7 +68,14 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
     #[must_use]
     pub fn new(member: &'a ServerContext<B>, chunks: Option<AcceptsChunks>) -> Self {
         let (view, held) = (member.store().view(), member.reply_budget().enter());
-        Self { member, view, held, held_bytes: 0, turn_bytes: 0, chunks, lists: EncodedLists::default() }
+        Self { member, view, held, applied: None, held_bytes: 0, turn_bytes: 0, chunks, lists: EncodedLists::default() }
+    }
+
+    /// The same for the response to a write that took effect at `revision`.
+    #[must_use]
+    pub const fn after_write(mut self, revision: i64) -> Self {
+        self.applied = Some(revision);
+        self
     }
 
     /// A response that keeps its room until its client has taken it.
@@ -77,10 +85,11 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
     pub fn respond<T: HasLists>(self, mut message: T) -> Result<Response<T>, Status> {
         let chunked = self.lists.finish(&mut message)?;
         let mut response = Response::new(message);
+        let charge = self.held.into_charge();
         if let Some(chunked) = chunked {
+            chunked.hold(charge, self.member.reply_budget().clone());
             response.extensions_mut().insert(chunked);
-        }
-        if let Some(kept) = self.held.keep() {
+        } else if let Some(kept) = charge.map(|charge| SharedPermit::new(charge.into())) {
             if mutated!(ReplyRoomKept) {
                 std::mem::forget(Arc::clone(&kept));
             }
@@ -101,7 +110,7 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
         let before = self.held_bytes;
         loop {
             let progress = read.advance(&self.view, limits::READ_KEYS_PER_TURN);
-            self.hold(before + read.held_bytes()).await?;
+            self.hold(before + read.memory_bytes()).await?;
             match progress.map_err(|fault| self.member.fail(fault))? {
                 Progress::Done(mut reply) => {
                     self.encode_if_large(List::Found, || std::mem::take(&mut reply.kvs));
@@ -137,7 +146,7 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
     async fn hold(&mut self, bytes: usize) -> Result<(), Status> {
         self.held_bytes = bytes;
         let grown = self.held.grow_to(bytes).await;
-        grown.map_err(|BudgetExhausted| status::status(status::unanswered(ProposeError::TooManyRequests)))
+        grown.map_err(|why| self.member.reply_budget().refuse(why, self.applied))
     }
 
     /// A range at its point, as part of a transaction: its header has only a revision.
@@ -149,12 +158,12 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
         Ok(response)
     }
 
-    /// A put of its own. Its one value is no larger than a request, and takes no room.
+    /// A put, alone or in a transaction.
     ///
     /// # Errors
-    /// The machine failed.
-    pub fn put(&self, reply: &PutReply) -> Result<pb::PutResponse, Status> {
-        let prev_kv = reply.prev.map(|prev| self.prev(prev).map(key_value)).transpose()?;
+    /// The machine failed, or the previous value does not fit into the memory budget.
+    pub async fn put(&mut self, reply: &PutReply) -> Result<pb::PutResponse, Status> {
+        let prev_kv = self.previous(List::Replaced, reply.prev.as_slice()).await?.pop();
         Ok(pb::PutResponse { header: revision_header(reply.revision), prev_kv })
     }
 
@@ -172,7 +181,7 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
         for row in rows {
             let kv = self.prev(*row)?;
             let bytes = kv.key.len() + kv.value.len();
-            self.hold(self.held_bytes + bytes).await?;
+            self.hold(self.held_bytes + bytes + RESULT_OVERHEAD_BYTES).await?;
             kvs.push(kv);
             if STEP_BYTES <= self.turn_bytes + bytes + ROW_BYTES {
                 self.encode_if_large(list, || std::mem::take(&mut kvs));
@@ -209,10 +218,7 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
         use pb::response_op::Response;
         let response = match op {
             OpReply::Range(at) => Some(Response::ResponseRange(self.range_at(at).await?)),
-            OpReply::Put(reply) => {
-                let prev_kv = self.previous(List::Replaced, reply.prev.as_slice()).await?.pop();
-                Some(Response::ResponsePut(pb::PutResponse { header: revision_header(reply.revision), prev_kv }))
-            }
+            OpReply::Put(reply) => Some(Response::ResponsePut(self.put(reply).await?)),
             OpReply::DeleteRange(reply) => Some(Response::ResponseDeleteRange(self.delete_range(reply).await?)),
             OpReply::Txn(reply) => Some(Response::ResponseTxn(Box::pin(self.txn(reply)).await?)),
             OpReply::Empty => None,

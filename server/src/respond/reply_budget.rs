@@ -1,112 +1,214 @@
-//! Room for replies: one bound for all clients, because a reply is in memory whole until its client has taken it.
+//! Admission of responses against their share of the memory budget.
 //!
-//! A read takes room as it grows. Without room it waits for others to finish, and gives up in the end; a read that alone is larger than all the room there is may go
-//! on once it has all of it, so that nothing that etcd could answer is refused for its size.
+//! A response is in memory whole until its client has read it, and its size is known only once it is built. So it is
+//! charged as it grows. If several large ones grew together, they could fill the share and wait for each other:
+//! once a quarter of the share is in use, only one large response grows at a time.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use detcd_io::memory::{Charge, Consumer, MemoryBudget, Priority};
+use detcd_io::mutants::mutated;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tonic::{Response, Status};
 
-/// The unit in which room is given.
-const UNIT_BYTES: usize = 64 * 1024;
+use crate::overload;
 
-/// The room of one member. Clones share it.
+/// A response up to this size is covered by its request's charge.
+const UNCHARGED_BYTES_MAX: usize = 2 << 10;
+/// A response up to this size may use the part of the share that large ones must leave free.
+const SMALL_BYTES_MAX: usize = 128 << 10;
+
+/// The responses' share of one member. Clones share it.
 #[derive(Clone, Debug)]
 pub struct ReplyBudget {
-    units: Arc<Semaphore>,
-    units_max: usize,
-    patience: Duration,
+    memory: MemoryBudget,
+    /// Held by the one large response that may grow beyond a quarter of the share.
+    growing: Arc<Semaphore>,
+    /// KiB that waiting responses have read and not yet charged.
+    waiting: Arc<Semaphore>,
+    timeout: Duration,
 }
 
-/// Room that one reply holds until it is dropped.
+/// The charge of one response while it is built.
 #[derive(Debug)]
-pub struct ReplyPermit {
-    room: ReplyBudget,
-    permits: Option<OwnedSemaphorePermit>,
-    units: usize,
+pub struct ReplyPermit<'a> {
+    budget: &'a ReplyBudget,
+    charge: Option<Charge>,
+    growing: Option<OwnedSemaphorePermit>,
 }
 
-/// Room that goes with a response until its last byte is taken: the response carries it as an extension, and who sends the body holds it that long.
-pub type SharedPermit = Arc<ReplyPermit>;
+/// In the extensions of a response: a charge that the transport holds until the last byte is sent. A stream sets it
+/// when it has built its last message.
+pub type SharedPermit = Arc<OnceLock<Charge>>;
 
-/// There was no room for as long as a request may wait.
+/// Why a response cannot be built.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct BudgetExhausted;
+pub enum BudgetExhausted {
+    /// Other responses hold the share.
+    Busy,
+    /// It exceeds the limit for a single response, in bytes.
+    TooLarge(usize),
+}
 
 impl ReplyBudget {
-    /// Room for `bytes` of replies; who finds none waits for `patience`.
+    /// Admission against `memory`. A response waits for up to `timeout` at a time.
     #[must_use]
-    pub fn new(bytes: usize, patience: Duration) -> Self {
-        let units_max = (bytes / UNIT_BYTES).max(1);
-        Self { units: Arc::new(Semaphore::new(units_max)), units_max, patience }
+    pub fn new(memory: MemoryBudget, timeout: Duration) -> Self {
+        let waiting = Semaphore::new((memory.limit(Consumer::Responses) / 8).max(4 << 20) >> 10);
+        Self { memory, growing: Arc::new(Semaphore::new(1)), waiting: Arc::new(waiting), timeout }
     }
 
-    /// What all replies hold together.
+    /// What all responses hold together.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
-        (self.units_max - self.units.available_permits()) * UNIT_BYTES
+        self.memory.used(Consumer::Responses)
     }
 
-    /// A reply that holds nothing yet.
+    /// Whether more than half of the share is in use.
     #[must_use]
-    pub fn enter(&self) -> ReplyPermit {
-        ReplyPermit { room: self.clone(), permits: None, units: 0 }
+    pub fn is_tight(&self) -> bool {
+        self.memory.limit(Consumer::Responses) / 2 < self.held_bytes()
+    }
+
+    /// A response that holds nothing yet.
+    #[must_use]
+    pub const fn enter(&self) -> ReplyPermit<'_> {
+        ReplyPermit { budget: self, charge: None, growing: None }
+    }
+
+    /// A response to a read, charged for as long as its encoded form is held.
+    ///
+    /// # Errors
+    /// As [`ReplyPermit::grow_to`].
+    pub async fn respond<T: prost::Message>(&self, message: T) -> Result<Response<T>, Status> {
+        let mut permit = self.enter();
+        permit.grow_to(message.encoded_len()).await.map_err(|why| self.refuse(why, None))?;
+        let mut response = Response::new(message);
+        if let Some(charge) = permit.into_charge() {
+            response.extensions_mut().insert(SharedPermit::new(charge.into()));
+        }
+        Ok(response)
+    }
+
+    /// Counts a response that was dropped.
+    pub fn count_refusal(&self) {
+        self.memory.count_refusal(Consumer::Responses);
+    }
+
+    /// Counts a refusal and returns its status. `applied` is the revision of a write that has taken effect.
+    #[must_use]
+    pub fn refuse(&self, why: BudgetExhausted, applied: Option<i64>) -> Status {
+        let busy = overload::over_budget(&self.memory, Consumer::Responses);
+        match (why, applied) {
+            // Neither `too many requests` nor ResourceExhausted: clients take both to mean that nothing was written.
+            (_, Some(revision)) => Status::unknown(format!(
+                "etcdserver: the request was applied at revision {revision}, but its response does not fit into the \
+                 member's --memory-budget; do not retry it, read the result instead"
+            )),
+            (BudgetExhausted::TooLarge(limit), None) => Status::resource_exhausted(format!(
+                "etcdserver: the response exceeds {limit} bytes; read it in pages (limit) or with RangeStream, or \
+                 raise the member's --memory-budget"
+            )),
+            (BudgetExhausted::Busy, None) => busy,
+        }
     }
 }
 
-impl ReplyPermit {
-    /// What is to go with the response; `None` for one that is small.
+impl ReplyPermit<'_> {
+    /// The charge that goes with the response; `None` if it is small.
     #[must_use]
-    pub fn keep(self) -> Option<SharedPermit> {
-        (self.units > 0).then(|| Arc::new(self))
+    pub fn into_charge(self) -> Option<Charge> {
+        self.charge
     }
 
-    /// Takes room until the reply holds room for `bytes`. The first unit is free: most replies are small.
+    /// Lets another large response grow. A stream calls it before it waits for its client.
+    pub fn pause(&mut self) {
+        self.growing = None;
+    }
+
+    /// Charges what the response has grown to.
     ///
     /// # Errors
-    /// [`BudgetExhausted`] after the patience.
+    /// At once if the response is too large or too many others wait, otherwise after the timeout.
     pub async fn grow_to(&mut self, bytes: usize) -> Result<(), BudgetExhausted> {
-        let wanted = (bytes / UNIT_BYTES).min(self.room.units_max);
-        let Some(more) = wanted.checked_sub(self.units).filter(|more| *more > 0) else { return Ok(()) };
-        let count = u32::try_from(more).map_err(|_| BudgetExhausted)?;
-        let taking = Arc::clone(&self.room.units).acquire_many_owned(count);
-        let permits = tokio::time::timeout(self.room.patience, taking)
-            .await
-            .map_err(|_| BudgetExhausted)?
-            .map_err(|_| BudgetExhausted)?;
-        match &mut self.permits {
-            Some(held) => held.merge(permits),
-            None => self.permits = Some(permits),
+        if bytes <= self.charge.as_ref().map_or(UNCHARGED_BYTES_MAX, Charge::bytes) {
+            return Ok(());
         }
-        self.units = wanted;
-        Ok(())
+        let Self { budget, charge, growing } = self;
+        let charge = charge.get_or_insert_with(|| budget.memory.open(Consumer::Responses));
+        let limit = charge.limit(Priority::Low);
+        let bytes = if mutated!(LargeResponseUncharged) { bytes.min(limit) } else { bytes };
+        if limit < bytes {
+            return Err(BudgetExhausted::TooLarge(limit));
+        }
+        let (more, is_small) = (bytes - charge.bytes(), bytes <= SMALL_BYTES_MAX);
+        let priority = if is_small { Priority::High } else { Priority::Low };
+        let mut is_alone = is_small || growing.is_some() || budget.held_bytes() + more <= limit / 4;
+        if !is_alone {
+            *growing = Arc::clone(&budget.growing).try_acquire_owned().ok();
+            is_alone = growing.is_some();
+        }
+        if is_alone && charge.try_grow(more, priority) {
+            return Ok(());
+        }
+        // The growing response always may wait. It is the one that the others wait for.
+        let uncharged = if growing.is_some() { 0 } else { u32::try_from(more >> 10).unwrap_or(u32::MAX) };
+        let _waiting = budget.waiting.try_acquire_many(uncharged).map_err(|_| BudgetExhausted::Busy)?;
+        let wait = async {
+            if !is_alone {
+                *growing = Arc::clone(&budget.growing).acquire_owned().await.ok();
+            }
+            charge.grow(more, priority).await;
+        };
+        // Boxed, so that the rare case does not make every read's future larger.
+        Box::pin(tokio::time::timeout(budget.timeout, wait)).await.map_err(|_| BudgetExhausted::Busy)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use detcd_io::memory::Shares;
+
     use super::*;
 
-    #[tokio::test(start_paused = true)]
-    async fn a_reply_waits_for_room_and_gives_up_in_the_end() {
-        let room = ReplyBudget::new(4 * UNIT_BYTES, Duration::from_secs(7));
-        let mut first = room.enter();
-        first.grow_to(3 * UNIT_BYTES).await.expect("an empty room");
-        first.grow_to(3 * UNIT_BYTES).await.expect("it holds that already");
-        let mut second = room.enter();
-        second.grow_to(UNIT_BYTES - 1).await.expect("small replies are free");
-        second.grow_to(UNIT_BYTES).await.expect("one unit is left");
-        assert_eq!(second.grow_to(2 * UNIT_BYTES).await, Err(BudgetExhausted));
-        drop(first);
-        second.grow_to(2 * UNIT_BYTES).await.expect("there is room again");
+    const MIB: usize = 1 << 20;
+
+    fn budget() -> ReplyBudget {
+        ReplyBudget::new(
+            MemoryBudget::new(Shares::default().with(Consumer::Responses, 8 * MIB)),
+            Duration::from_secs(7),
+        )
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_reply_larger_than_the_room_takes_it_all() {
-        let room = ReplyBudget::new(4 * UNIT_BYTES, Duration::from_secs(7));
-        let mut giant = room.enter();
-        giant.grow_to(1000 * UNIT_BYTES).await.expect("it is alone");
-        assert_eq!(room.enter().grow_to(UNIT_BYTES).await, Err(BudgetExhausted));
+    async fn large_responses_time_out_while_small_ones_still_pass() {
+        let budget = budget();
+        let mut first = budget.enter();
+        assert_eq!(first.grow_to(7 * MIB).await, Ok(()));
+        let first = first.into_charge();
+        assert_eq!(budget.enter().grow_to(MIB).await, Err(BudgetExhausted::Busy));
+        assert_eq!(budget.enter().grow_to(SMALL_BYTES_MAX).await, Ok(()));
+        drop(first);
+        assert_eq!(budget.enter().grow_to(MIB).await, Ok(()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_response_larger_than_the_share_is_refused() {
+        assert_eq!(budget().enter().grow_to(7 * MIB + 1).await, Err(BudgetExhausted::TooLarge(7 * MIB)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn responses_that_do_not_fit_together_finish_one_after_the_other() {
+        let budget = budget();
+        let build = async || {
+            let mut permit = budget.enter();
+            for step in 1..=20 {
+                permit.grow_to(step * MIB / 4).await?;
+                tokio::task::yield_now().await;
+            }
+            Ok::<_, BudgetExhausted>(())
+        };
+        assert_eq!(tokio::join!(build(), build(), build()), (Ok(()), Ok(()), Ok(())));
     }
 }

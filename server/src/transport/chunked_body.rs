@@ -1,27 +1,55 @@
 //! The body of a gRPC answer whose message is encoded already, in one piece or in many.
 
-use std::convert::Infallible;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::http::{HeaderMap, HeaderValue, Response};
 use detcd_io::turn;
 use detcd_server::respond::chunked_reply::ChunkedReply;
+use detcd_server::respond::encoded::{EncodedFrames, EncodedStream};
 use http_body::Frame;
+use tonic::Status;
 
 /// After a longer piece others have their turn.
 const SMALL_BYTES_MAX: usize = 4096;
 
 /// Sends the pieces that a response carries in place of its message.
 pub(crate) fn in_pieces(mut response: Response<Body>) -> Response<Body> {
+    if let Some(frames) = response.extensions_mut().remove::<EncodedStream>().and_then(|stream| stream.take()) {
+        return response.map(|_| Body::new(StreamedBody(Some(frames))));
+    }
     let Some(pieces) = response.extensions_mut().remove::<ChunkedReply>() else { return response };
     response.map(|_| body_of(std::iter::from_fn(move || pieces.next())))
 }
 
 /// These pieces, and then the status OK.
-pub(super) fn body_of(pieces: impl Iterator<Item = Bytes> + Send + Unpin + 'static) -> Body {
+pub(super) fn body_of(pieces: impl Iterator<Item = Result<Bytes, Status>> + Send + Unpin + 'static) -> Body {
     Body::new(ChunkedBody { pieces, rests: false, has_ended: false })
+}
+
+/// The frames of a stream, and then its status. `None` after that.
+struct StreamedBody(Option<EncodedFrames>);
+
+impl HttpBody for StreamedBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let Some(frames) = &mut self.0 else { return Poll::Ready(None) };
+        let status = match ready!(frames.as_mut().poll_next(context)) {
+            Some(Ok(frame)) => return Poll::Ready(Some(Ok(Frame::data(frame)))),
+            Some(Err(status)) => status,
+            None => Status::ok(""),
+        };
+        self.0 = None;
+        let mut trailers = HeaderMap::new();
+        Poll::Ready(Some(status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.is_none()
+    }
 }
 
 struct ChunkedBody<I> {
@@ -31,27 +59,24 @@ struct ChunkedBody<I> {
     has_ended: bool,
 }
 
-impl<I: Iterator<Item = Bytes> + Unpin> HttpBody for ChunkedBody<I> {
+impl<I: Iterator<Item = Result<Bytes, Status>> + Unpin> HttpBody for ChunkedBody<I> {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = Status;
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         if std::mem::take(&mut self.rests) {
             turn::yield_processor();
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
-        if let Some(piece) = self.pieces.next() {
+        if let Some(piece) = self.pieces.next().transpose()? {
             self.rests = SMALL_BYTES_MAX < piece.len();
             return Poll::Ready(Some(Ok(Frame::data(piece))));
         }
         if std::mem::replace(&mut self.has_ended, true) {
             return Poll::Ready(None);
         }
-        let fine = HeaderMap::from_iter([(tonic::Status::GRPC_STATUS, HeaderValue::from_static("0"))]);
+        let fine = HeaderMap::from_iter([(Status::GRPC_STATUS, HeaderValue::from_static("0"))]);
         Poll::Ready(Some(Ok(Frame::trailers(fine))))
     }
 
@@ -92,7 +117,8 @@ mod tests {
 
     #[test]
     fn others_have_their_turn_after_a_large_piece_only() {
-        let mut body = body_of([SMALL_BYTES_MAX, SMALL_BYTES_MAX + 1].map(|bytes| vec![0; bytes].into()).into_iter());
+        let mut body =
+            body_of([SMALL_BYTES_MAX, SMALL_BYTES_MAX + 1].map(|bytes| Ok(vec![0; bytes].into())).into_iter());
         let mut context = Context::from_waker(std::task::Waker::noop());
         let is_ready = [(); 4].map(|()| Pin::new(&mut body).poll_frame(&mut context).is_ready());
         assert_eq!(is_ready, [true, true, false, true]);

@@ -23,22 +23,24 @@ const GZIP: &[u8] = b"gzip";
 const PREFIX: usize = 5;
 const STEP: usize = 64 << 10;
 
-/// Unpacks a request that is packed, each message up to so many bytes. Says whether it was: then the answer is to be packed, too.
-pub(crate) fn unpack(request: &mut Request<Body>, bytes_max: usize) -> bool {
+/// Whether a request uses gzip, and so its response. Removes the header, because the services get plain messages.
+pub(crate) fn take_encoding(request: &mut Request<Body>) -> bool {
     let is_packed = header::find(request.headers(), ENCODING).is_some_and(|encoding| encoding.as_bytes() == GZIP);
     if is_packed {
         request.headers_mut().remove(ENCODING);
-        let body = std::mem::take(request.body_mut());
-        let by = Unpacking { waiting: BytesMut::new(), message: None, bytes_max };
-        *request.body_mut() = Body::new(Converted { body, by });
     }
     is_packed
 }
 
-/// Packs the messages of an answer.
-pub(crate) fn pack(mut response: Response<Body>) -> Response<Body> {
+/// Decompresses the messages of a body, each up to `bytes_max`.
+pub(crate) fn unpack(body: Body, bytes_max: usize) -> Body {
+    Body::new(Converted { body, by: Unpacking { waiting: BytesMut::new(), message: None, bytes_max } })
+}
+
+/// Compresses the messages of a response. That holds each one whole, so those above `bytes_max` stay uncompressed.
+pub(crate) fn pack(mut response: Response<Body>, bytes_max: usize) -> Response<Body> {
     response.headers_mut().insert(ENCODING, HeaderValue::from_static("gzip"));
-    let by = Packing { waiting: Bytes::new(), prefix: BytesMut::new(), message: None };
+    let by = Packing { waiting: Bytes::new(), prefix: BytesMut::new(), message: None, plain_left: 0, bytes_max };
     response.map(|body| Body::new(Converted { body, by }))
 }
 
@@ -170,6 +172,9 @@ struct Packing {
     prefix: BytesMut,
     /// The message that is being packed, and how much of it is still to come.
     message: Option<(GzEncoder<Vec<u8>>, usize)>,
+    /// What is still to come of a message that stays uncompressed.
+    plain_left: usize,
+    bytes_max: usize,
 }
 
 impl Converter for Packing {
@@ -182,6 +187,11 @@ impl Converter for Packing {
     }
 
     fn advance(&mut self) -> Result<Option<Step>, Status> {
+        if 0 < self.plain_left {
+            let part = self.waiting.split_to(self.plain_left.min(self.waiting.len()));
+            self.plain_left -= part.len();
+            return Ok((!part.is_empty()).then_some(Step::Done(part)));
+        }
         if self.message.is_none() {
             let more = (PREFIX - self.prefix.len()).min(self.waiting.len());
             self.prefix.extend_from_slice(&self.waiting.split_to(more));
@@ -191,6 +201,10 @@ impl Converter for Packing {
             match u32::from_be_bytes(length) as usize {
                 // Packed, nothing would be more.
                 0 => return Ok(Some(Step::Done(prefix))),
+                length if self.bytes_max < length => {
+                    self.plain_left = length;
+                    return Ok(Some(Step::Done(prefix)));
+                }
                 length => self.message = Some((GzEncoder::new(Vec::new(), Compression::default()), length)),
             }
         }
@@ -238,8 +252,8 @@ mod tests {
     async fn unpacked(sent: &[u8], size: usize, bytes_max: usize) -> Result<Vec<u8>, Status> {
         let mut request = Request::new(body(sent, size));
         request.headers_mut().insert(ENCODING, HeaderValue::from_static("gzip"));
-        assert!(unpack(&mut request, bytes_max) && request.headers().is_empty());
-        let body = request.into_body().collect().await;
+        assert!(take_encoding(&mut request) && request.headers().is_empty());
+        let body = unpack(request.into_body(), bytes_max).collect().await;
         body.map(|body| body.to_bytes().to_vec()).map_err(|error| Status::from_error(error.into()))
     }
 
@@ -251,7 +265,9 @@ mod tests {
         let packed: Vec<u8> = messages.iter().flat_map(|bytes| message(1, &gzip(bytes))).collect();
         for size in [1, 7, 4_096, usize::MAX] {
             assert!(unpacked(&packed, size, large.len()).await.unwrap() == plain, "{size}");
-            let answer = pack(Response::new(body(&plain, size)));
+            let mixed = pack(Response::new(body(&plain, size)), 3).into_body().collect().await.unwrap().to_bytes();
+            assert!(large.len() < mixed.len() && unpacked(&mixed, size, large.len()).await.unwrap() == plain, "{size}");
+            let answer = pack(Response::new(body(&plain, size)), usize::MAX);
             assert_eq!(answer.headers()[ENCODING], "gzip");
             let sent = answer.into_body().collect().await.unwrap().to_bytes();
             assert!(sent.len() < large.len() / 2, "it is smaller");

@@ -36,7 +36,7 @@ const HEAD_PATIENCE: Duration = Duration::from_secs(5 * 60);
 /// few dozen requests together; etcd has no such bound.
 const GIVEN_UP_MAX: usize = 4_096;
 /// Bytes of requests that a stream may have sent and nobody has read yet.
-const STREAM_WINDOW_BYTES: u32 = 128 << 10;
+pub(super) const STREAM_WINDOW_BYTES: u32 = 128 << 10;
 /// The same of a connection; etcd's has no such bound besides those of its streams. The HTTP/2 library ends a connection whose unread small frames, each taken for up to 256 bytes, are more
 /// than half of this. Ten streams full of the smallest messages, of five bytes, are less, and forty full of usual ones: flow control holds those up before.
 const CONNECTION_WINDOW_BYTES: u32 = 128 << 20;

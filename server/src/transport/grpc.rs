@@ -9,6 +9,8 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, Request, Response, Version};
+use bytes::Bytes;
+use detcd_io::memory::MemoryBudget;
 use detcd_proto::etcdserverpb::RangeStreamResponse;
 use detcd_proto::etcdserverpb::kv_server::Kv;
 use detcd_server::header;
@@ -21,8 +23,12 @@ use tonic::codegen::BoxFuture;
 use tonic::server::NamedService;
 use tower_service::Service;
 
+use super::request_reader::{Admission, MethodKind, Received, RequestReader};
 use super::{chunked_body, compression, deadline, shortcut};
 use crate::metrics::rpc::Rpcs;
+
+/// The longest watch response that is compressed. Watch responses are streamed and not charged as a whole.
+const WATCH_PACKED_BYTES_MAX: usize = 256 << 10;
 
 type Called = BoxFuture<Response<tonic::body::Body>, Infallible>;
 
@@ -34,8 +40,7 @@ pub(crate) struct GrpcServices {
     /// Who takes [usual puts](shortcut).
     puts: Option<Box<AnyKv>>,
     rpcs: Arc<Rpcs>,
-    /// Bytes of a message that they take.
-    receive_max: usize,
+    admission: Admission,
 }
 
 struct Named {
@@ -56,8 +61,19 @@ pub(crate) fn has_type_of_grpc<B>(request: &Request<B>) -> bool {
 
 impl GrpcServices {
     /// No services yet. Messages have up to `receive_max` bytes.
-    pub(crate) const fn new(rpcs: Arc<Rpcs>, receive_max: usize) -> Self {
-        Self { services: Vec::new(), puts: None, rpcs, receive_max }
+    pub(crate) fn new(rpcs: Arc<Rpcs>, receive_max: usize) -> Self {
+        let admission = Admission { memory: MemoryBudget::default(), receive_max, txn_ops_max: usize::MAX };
+        Self { services: Vec::new(), puts: None, rpcs, admission }
+    }
+
+    /// The same within a member's memory budget and its `--max-txn-ops`.
+    pub(crate) fn with_limits(self, memory: MemoryBudget, txn_ops_max: usize) -> Self {
+        Self { admission: Admission { memory, txn_ops_max, ..self.admission }, ..self }
+    }
+
+    /// The memory budget that requests are charged to.
+    pub(crate) const fn memory(&self) -> &MemoryBudget {
+        &self.admission.memory
     }
 
     /// The same with one more. The ones that are asked most come first.
@@ -82,7 +98,7 @@ impl GrpcServices {
 
     /// Bytes of a message that they take.
     pub(crate) const fn receive_max(&self) -> usize {
-        self.receive_max
+        self.admission.receive_max
     }
 
     /// Whether this is a path of one of them.
@@ -99,48 +115,84 @@ impl GrpcServices {
     pub(crate) async fn answer(&self, mut request: Request<Body>) -> Response<Body> {
         let call = self.rpcs.begin(&mut request);
         request.extensions_mut().insert(AcceptsChunks);
-        let is_packed = compression::unpack(&mut request, self.receive_max);
+        let is_packed = compression::take_encoding(&mut request);
+        let kind = MethodKind::of(request.uri().path());
         // Borrowed and pinned: what is moved from one future into the next takes its room in both.
         let patience = header::find(request.headers(), deadline::HEADER).cloned();
-        let answered = deadline::within(patience, pin!(self.call(&mut request))).await;
+        let answered = deadline::within(patience, pin!(self.call(&mut request, kind, is_packed))).await;
         let response = keep_room(chunked_body::in_pieces(answered));
-        let response = if is_packed { compression::pack(response) } else { response };
-        let response = etcds_size_error(response, self.receive_max);
+        let packed_max = if kind == MethodKind::Watch { WATCH_PACKED_BYTES_MAX } else { usize::MAX };
+        let response = if is_packed { compression::pack(response, packed_max) } else { response };
+        let response = etcds_size_error(response, self.receive_max());
         match call {
             Some(call) => call.answered(response),
             None => response,
         }
     }
 
-    async fn call(&self, request: &mut Request<Body>) -> Response<Body> {
-        if let Some(kv) = &self.puts
-            && let Some(putting) = shortcut::take_put(request, self.receive_max).await.map(|put| kv.put(put))
-        {
-            return shortcut::respond(putting.await);
-        }
+    async fn call(&self, request: &mut Request<Body>, kind: MethodKind, is_packed: bool) -> Response<Body> {
         let path = request.uri().path();
         let Some(service) = self.find(path) else {
             let path = path.trim_start_matches('/');
             let service = path.rsplit_once('/').map_or("", |(service, _)| service);
             return Status::unimplemented(format!("unknown service {service}")).into_http();
         };
+        // Held until the response begins.
+        let mut _charge = None;
+        if kind.takes_stream() {
+            let body = self.admission.stream(kind, std::mem::take(request.body_mut()));
+            *request.body_mut() = if is_packed { compression::unpack(body, self.receive_max()) } else { body };
+        } else {
+            let Received { bytes, charge } = match self.receive(request.body_mut(), kind, is_packed).await {
+                Ok(received) => received,
+                Err(status) => return status.into_http(),
+            };
+            _charge = Some(charge);
+            if let Some(kv) = &self.puts
+                && let Some(putting) = shortcut::take_put(request, &bytes).map(|put| kv.put(put))
+            {
+                return shortcut::respond(putting.await);
+            }
+            *request.body_mut() = Body::from(bytes);
+        }
         match (service.call)(std::mem::take(request)).await {
             Ok(response) => response.map(Body::new),
             Err(never) => match never {},
         }
     }
+
+    /// The one message of a request, decompressed and admitted.
+    async fn receive(&self, body: &mut Body, kind: MethodKind, is_packed: bool) -> Result<Received, Status> {
+        let mut received = RequestReader::new(&self.admission, kind, body).next().await?;
+        if is_packed {
+            let unpacked =
+                Box::pin(compression::unpack(Body::from(received.bytes), self.receive_max()).collect()).await;
+            received.bytes = unpacked.map_err(|error| Status::from_error(error.into()))?.to_bytes();
+            received.charge.shrink_to(kind.cost(received.bytes.len()));
+        }
+        if kind == MethodKind::Txn {
+            self.admission.admit_txn(&mut received).await?;
+        }
+        Ok(received)
+    }
 }
 
-/// Ties the room that a response holds to its body: it is free again when the client has taken the last byte, or is gone.
+/// Ties a response's charge to its frames, which HTTP/2 may queue long after the body has ended.
 fn keep_room(mut response: Response<Body>) -> Response<Body> {
-    let Some(kept) = response.extensions_mut().remove::<SharedPermit>() else { return response };
-    response.map(|body| {
-        Body::new(body.map_frame(move |frame| {
-            // Dropped with the body.
-            let _ = &kept;
-            frame
-        }))
-    })
+    struct ChargedFrame {
+        data: Bytes,
+        _permit: SharedPermit,
+    }
+
+    impl AsRef<[u8]> for ChargedFrame {
+        fn as_ref(&self) -> &[u8] {
+            &self.data
+        }
+    }
+
+    let Some(permit) = response.extensions_mut().remove::<SharedPermit>() else { return response };
+    let charged = move |data| Bytes::from_owner(ChargedFrame { data, _permit: Arc::clone(&permit) });
+    response.map(|body| Body::new(body.map_frame(move |frame| frame.map_data(&charged))))
 }
 
 /// Says what gRPC's Go server says of a message above the limit; tonic has words and a code of its own.
@@ -167,23 +219,19 @@ fn size_found(text: &str) -> Option<u64> {
 mod tests {
     use std::time::Duration;
 
-    use detcd_server::respond::reply_budget::ReplyBudget;
+    use detcd_io::memory::Consumer;
 
     use super::*;
 
     #[tokio::test]
-    async fn room_is_held_until_the_body_is_taken() {
-        let mut held = ReplyBudget::new(1 << 20, Duration::ZERO).enter();
-        held.grow_to(1 << 19).await.expect("an empty room");
-        let kept = held.keep().expect("it is not small");
-        let seen = Arc::downgrade(&kept);
+    async fn a_response_stays_charged_until_its_last_frame_is_sent() {
+        let memory = MemoryBudget::default();
         let mut response = Response::new(Body::from("reply"));
-        response.extensions_mut().insert(kept);
-        let response = keep_room(response);
-        assert_eq!(seen.strong_count(), 1);
-        let bytes = response.into_body().collect().await.expect("a body in memory").to_bytes();
-        assert_eq!((bytes.as_ref(), seen.strong_count()), (&b"reply"[..], 0));
-        assert!(ReplyBudget::new(1 << 20, Duration::ZERO).enter().keep().is_none(), "small replies hold nothing");
+        response.extensions_mut().insert(SharedPermit::new(memory.try_charge(Consumer::Responses, 5).unwrap().into()));
+        let frame = keep_room(response).into_body().frame().await.unwrap().unwrap().into_data().unwrap();
+        assert_eq!((frame.as_ref(), memory.used(Consumer::Responses)), (&b"reply"[..], 5));
+        drop(frame);
+        assert_eq!(memory.used(Consumer::Responses), 0);
     }
 
     #[tokio::test]

@@ -183,6 +183,7 @@ pub(crate) fn serve_clients<B: Backend>(
     let maintenance = MaintenanceServer::new(MaintenanceService::new(member.clone()));
     let watch = WatchServer::new(WatchService::new(member.clone()));
     let grpc = GrpcServices::new(Arc::clone(metrics.rpcs()), receive_max)
+        .with_limits(member.driver().memory().clone(), member.limits().txn_ops_max)
         .with(kv.max_decoding_message_size(receive_max).max_encoding_message_size(send_max))
         .with_shortcut(Box::new(KvService::new(member.clone())))
         .with(AuthServer::new(AuthService::new(member.clone())).max_decoding_message_size(receive_max))

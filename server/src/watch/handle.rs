@@ -5,11 +5,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use detcd_core::watch::{StreamId, WatchedRange};
 use detcd_io::limits;
+use detcd_io::memory::{Consumer, MemoryBudget};
 use tokio::sync::{Semaphore, mpsc, oneshot};
+use tonic::Status;
 
 use crate::auth::{Administrator, JudgedWatch};
+use crate::overload;
+use crate::status::Refused;
 
-use super::outbox::{Counts, Credit, Line, Outbox, OutboxSize};
+use super::Limits;
+use super::outbox::{Counts, Credit, Line, Outbox};
+
+/// The memory of an idle stream: its tasks, its HTTP/2 state and its outbox.
+const STREAM_BYTES: usize = 8 << 10;
 
 /// A request to the fan-out.
 #[derive(Debug)]
@@ -42,7 +50,8 @@ pub(crate) struct FanoutStopped;
 pub struct FanoutHandle {
     asks: mpsc::Sender<FanoutRequest>,
     line: Arc<Line>,
-    size: OutboxSize,
+    limits: Limits,
+    memory: MemoryBudget,
     last: Arc<AtomicU64>,
 }
 
@@ -56,8 +65,17 @@ pub(crate) struct WatchStreamHandle {
 }
 
 impl FanoutHandle {
-    pub(super) fn new(asks: mpsc::Sender<FanoutRequest>, line: Arc<Line>, size: OutboxSize) -> Self {
-        Self { asks, line, size, last: Arc::default() }
+    pub(super) fn new(
+        asks: mpsc::Sender<FanoutRequest>,
+        line: Arc<Line>,
+        limits: Limits,
+        memory: MemoryBudget,
+    ) -> Self {
+        Self { asks, line, limits, memory, last: Arc::default() }
+    }
+
+    pub(super) const fn limits(&self) -> &Limits {
+        &self.limits
     }
 
     /// What is counted.
@@ -74,11 +92,14 @@ impl FanoutHandle {
     }
 
     /// Opens a stream.
-    pub(crate) async fn open(&self, wants_leader: bool) -> Result<WatchStreamHandle, FanoutStopped> {
+    pub(crate) async fn open(&self, wants_leader: bool) -> Result<WatchStreamHandle, Status> {
+        let charge = self.memory.try_charge(Consumer::Watchers, STREAM_BYTES);
+        let charge = charge.ok_or_else(|| overload::over_budget(&self.memory, Consumer::Watchers))?;
+        let slots = self.memory.open(Consumer::WatchEvents);
         let stream = StreamId(self.last.fetch_add(1, Ordering::Relaxed) + 1);
-        let outbox = Arc::new(Outbox::new(stream, self.size, Arc::clone(&self.line)));
+        let outbox = Arc::new(Outbox::new(stream, self.limits.outbox, Arc::clone(&self.line), charge, slots));
         let wish = StreamCommand::Open { outbox: Arc::clone(&outbox), wants_leader };
-        self.asks.send(FanoutRequest::Stream { stream, wish }).await.map_err(|_| FanoutStopped)?;
+        self.asks.send(FanoutRequest::Stream { stream, wish }).await.map_err(|_| Refused::Stopped)?;
         let credits = Arc::new(Semaphore::new(limits::WATCH_CONTROLS_MAX));
         Ok(WatchStreamHandle { stream, asks: self.asks.clone(), credits, outbox })
     }

@@ -4,20 +4,27 @@
 
 use std::future::poll_fn;
 
-use detcd_core::watch::{Create, Delivery, Events, Payload};
+use detcd_core::watch::{Change, Create};
+use detcd_io::memory::Consumer;
 use detcd_io::store::backend::Backend;
+use detcd_io::turn;
 use tonic::Status;
 
 use super::handle::{FanoutStopped, WatchStreamHandle};
-use super::outbox::{Message, WatchRefusal};
+use super::outbox::{Message, Registration, WatchRefusal};
+use super::queued::{EventReader, QueuedEvents, Visit, Walk};
 use crate::auth::Caller;
 use crate::context::ServerContext;
+use crate::overload;
 use crate::status::{self, Refused};
 
 /// One watcher.
-#[derive(Debug)]
-pub(crate) struct LocalWatcher {
+pub(crate) struct LocalWatcher<'a, B> {
+    member: &'a ServerContext<B>,
     stream: WatchStreamHandle,
+    registration: Option<Box<Registration>>,
+    /// Events that are not read to their end, with the revision of their delivery.
+    unread: Option<(i64, QueuedEvents)>,
 }
 
 impl<B: Backend> ServerContext<B> {
@@ -30,40 +37,61 @@ impl<B: Backend> ServerContext<B> {
         caller: &Caller,
         create: Create,
         wants_leader: bool,
-    ) -> Result<LocalWatcher, Status> {
+    ) -> Result<LocalWatcher<'_, B>, Status> {
         let judged = self.judge_watch(caller, create).await;
-        let stream = self.fanout().open(wants_leader).await.map_err(|FanoutStopped| Refused::Stopped)?;
-        let watcher = LocalWatcher { stream };
+        let stream = self.fanout().open(wants_leader).await?;
+        let watcher = LocalWatcher { member: self, stream, registration: None, unread: None };
         watcher.stream.create(judged).await.map_err(|FanoutStopped| Refused::Stopped)?;
         Ok(watcher)
     }
 }
 
-impl LocalWatcher {
+impl<B: Backend> LocalWatcher<'_, B> {
     /// Waits for the next changes, and says at which revision they were told. `None`: what comes next was compacted.
     ///
     /// # Errors
     /// The caller may not watch this, or there is no leader.
-    pub(crate) async fn next(&self) -> Result<Option<(i64, Events)>, Status> {
+    pub(crate) async fn next(&mut self) -> Result<Option<(i64, Vec<Change>)>, Status> {
         loop {
-            match poll_fn(|context| self.stream.outbox.poll_next(context)).await? {
-                Message::Delivery(Delivery { what: Payload::Events { revision, events, .. }, .. }) => {
-                    return Ok(Some((revision, events)));
+            if let (Some((revision, mut events)), Some(registration)) = (self.unread.take(), &self.registration) {
+                let (store, step) = (self.member.store(), self.member.fanout().limits().stream_step());
+                let reader = EventReader { store, span: &registration.span, filter: registration.filter, step };
+                let mut changes = Vec::new();
+                let walk = events.step(&reader, |change| {
+                    changes.push(change.clone());
+                    Ok(Visit::Consumed)
+                });
+                match walk.map_err(|fault| self.member.fail(fault))? {
+                    Walk::Compacted => return Ok(None),
+                    Walk::More => self.unread = Some((revision, events)),
+                    Walk::Done => {}
                 }
-                Message::Delivery(Delivery { what: Payload::Compacted { .. }, .. }) => return Ok(None),
+                if !changes.is_empty() {
+                    return Ok(Some((revision, changes)));
+                }
+                turn::end().await;
+                continue;
+            }
+            match poll_fn(|context| self.stream.outbox.poll_next(context)).await? {
+                Message::Events { revision, events, .. } => self.unread = Some((revision, events)),
+                Message::Compacted { .. } => return Ok(None),
                 Message::Refused { why: WatchRefusal::Denied(why), .. } => {
                     return Err(status::status(status::rejected(why)));
                 }
                 Message::Refused { why: WatchRefusal::Invalid(why), .. } => {
                     unreachable!("a service asks for watchers that can be: {why:?}")
                 }
-                Message::Created { .. } | Message::Cancelled { .. } | Message::Progress { .. } => {}
+                Message::OverBudget { .. } => {
+                    return Err(overload::over_budget(self.member.driver().memory(), Consumer::Watchers));
+                }
+                Message::Created { registration, .. } => self.registration = Some(registration),
+                Message::Cancelled { .. } | Message::Progress { .. } => {}
             }
         }
     }
 }
 
-impl Drop for LocalWatcher {
+impl<B> Drop for LocalWatcher<'_, B> {
     fn drop(&mut self) {
         self.stream.outbox.close();
     }

@@ -4,12 +4,15 @@
 //! bounded chunks between two looks at the news, answers requests, and ticks. A stream whose client does not read costs the others nothing: its outbox is full,
 //! its watchers lag, and when it drains they go on at their cursors.
 //!
-//! Reading order: [`handle`] (what services use), [`outbox`] (one stream's queue), this file; `local` has watchers of the server's own. The rules are [`detcd_core::watch`].
+//! Reading order: [`handle`] (what services use), [`outbox`] (one stream's queue), this file, then `queued`, `frames` and `event_writer` (from the queue to the wire); `local` has watchers of the server's own. The rules are [`detcd_core::watch`].
 
+mod event_writer;
+pub(crate) mod frames;
 pub mod handle;
 pub(crate) mod local;
 pub mod outbox;
 mod pacing;
+mod queued;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -17,12 +20,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use detcd_core::watch::{Delivery, Payload, SendResult, StreamId, WatcherId, Watchers};
+use detcd_core::ids::Revision;
+use detcd_core::watch::{Create, Delivery, LargeRevision, SendResult, StreamId, WatcherId, Watchers};
 use detcd_io::clock::{Alarm, Instant};
 use detcd_io::entropy::Entropy;
 use detcd_io::fault::Fault;
 use detcd_io::handle::DriverHandle;
 use detcd_io::limits;
+use detcd_io::memory::{Consumer, MemoryBudget, Shares};
 use detcd_io::mutants::mutated;
 use detcd_io::store::Store;
 use detcd_io::store::backend::Backend;
@@ -31,8 +36,9 @@ use detcd_io::store::recent_revisions::RevisionsSince;
 use tokio::sync::mpsc;
 
 use self::handle::{FanoutHandle, FanoutRequest, StreamCommand};
-use self::outbox::{Line, Message, Outbox, OutboxSize, WatchRefusal};
+use self::outbox::{Credit, Line, Message, Outbox, OutboxSize, Registration, WatchRefusal};
 use self::pacing::CatchUpPacing;
+use self::queued::Sharing;
 use crate::status::Refused;
 
 /// Looks for a leader that must fail before streams that want one end (etcd's number).
@@ -43,6 +49,11 @@ const CROWDED_PART: usize = limits::WATCH_CHUNK_BYTES / limits::WATCH_STEP_BYTES
 
 /// Revisions that are taken from the store's log at once.
 const LOOK: usize = 16;
+
+/// A revision with more rows than this many chunks is not held in memory.
+const LARGE_REVISION_CHUNKS: usize = 4;
+/// The memory of a watcher, apart from its keys.
+const WATCHER_BYTES: usize = 1024;
 
 /// Watched ranges that are listed at once.
 const RANGES_PER_PAGE: usize = 1_000;
@@ -69,21 +80,38 @@ pub struct Limits {
     pub outbox: OutboxSize,
     /// What laggards are given at once.
     pub chunk: ChunkSize,
-    /// Bytes that all streams hold for their clients. Where whole chunks would go beyond it, laggards are given a sixteenth at once.
-    pub waiting_bytes: usize,
     /// Bytes at which a response is cut for who wants that. `None`: where etcd cuts, half a megabyte beyond the largest request.
     pub fragment_bytes: Option<usize>,
 }
 
-impl Default for Limits {
-    fn default() -> Self {
+impl Limits {
+    /// The limits within a memory budget.
+    #[must_use]
+    pub fn within(shares: &Shares) -> Self {
+        // Half for recent revisions. A chunk may end with a revision of its own size, so it gets a quarter.
+        let cache = shares.get(Consumer::WatchCache);
         Self {
-            recent_bytes: limits::WATCH_RECENT_BYTES_MAX,
+            recent_bytes: limits::WATCH_RECENT_BYTES_MAX.min(cache / 2),
             outbox: OutboxSize { bytes: limits::WATCH_STREAM_BYTES_MAX, messages: limits::WATCH_STREAM_MESSAGES_MAX },
-            chunk: ChunkSize { rows: limits::WATCH_CHUNK_ROWS, bytes: limits::WATCH_CHUNK_BYTES },
-            waiting_bytes: limits::WATCH_WAITING_BYTES,
+            chunk: ChunkSize { rows: limits::WATCH_CHUNK_ROWS, bytes: limits::WATCH_CHUNK_BYTES.min(cache / 4) },
             fragment_bytes: None,
         }
+    }
+
+    /// The bytes that a stream encodes at once: 32 KiB, and less with a simulation's small outboxes.
+    fn frame_bytes(&self) -> usize {
+        (self.outbox.bytes / 128).max(128)
+    }
+
+    /// What a stream reads from the store at once. Rows that do not fit into the frame are read again.
+    fn stream_step(&self) -> ChunkSize {
+        ChunkSize { rows: self.chunk.rows.min(128), bytes: self.frame_bytes() }
+    }
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self::within(&Shares::default())
     }
 }
 
@@ -110,6 +138,8 @@ struct Steps<B> {
     news_due: Instant,
     /// The chunk that is being read for laggards, and how large it may become.
     reading: Option<(HistoryRead<B>, ChunkSize)>,
+    /// The large revision that is being scanned instead, and its next row.
+    scanning: Option<(LargeRevision, Revision)>,
     pace: CatchUpPacing,
     /// Streams that asked how far their watchers are, and what was written then, which is offered first.
     asked: VecDeque<(i64, StreamId)>,
@@ -150,7 +180,7 @@ impl<B: Backend> Fanout<B> {
     ) -> (Self, FanoutHandle) {
         let (sender, asks) = mpsc::channel(limits::WATCH_ASKS_MAX);
         let line = Arc::new(Line::default());
-        let handle = FanoutHandle::new(sender, Arc::clone(&line), settings.limits.outbox);
+        let handle = FanoutHandle::new(sender, Arc::clone(&line), settings.limits, driver.memory().clone());
         let fanout = Self {
             watchers: Watchers::new(store.current()),
             store,
@@ -163,6 +193,7 @@ impl<B: Backend> Fanout<B> {
             steps: Steps {
                 news_due: Instant::now(),
                 reading: None,
+                scanning: None,
                 pace: CatchUpPacing::default(),
                 asked: VecDeque::new(),
                 alarm: Alarm::default(),
@@ -188,7 +219,7 @@ impl<B: Backend> Fanout<B> {
 
     /// Waits for something to do: a request, or something else (`Some(None)`). `None`: nobody will ask again.
     async fn wait(&mut self) -> Option<Option<FanoutRequest>> {
-        let lags = self.steps.reading.is_some() || self.watchers.wanted().is_some();
+        let lags = self.steps.reading.is_some() || self.steps.scanning.is_some() || self.watchers.wanted().is_some();
         let follows = self.watchers.position() < self.known();
         let is_due = |now| follows && self.steps.news_due <= now || lags && self.steps.pace.is_due(now);
         if (follows || lags) && is_due(Instant::now()) {
@@ -224,7 +255,10 @@ impl<B: Backend> Fanout<B> {
         let mut now = Instant::now();
         self.advance(now);
         self.report_asked();
-        if self.steps.pace.is_due(now) {
+        // A scan takes no rests: every watcher of the member may be waiting behind it.
+        if let Some((scan, next)) = self.steps.scanning.take() {
+            self.scan(scan, next)?;
+        } else if self.steps.pace.is_due(now) {
             let began = Instant::now();
             self.catch_up()?;
             now = Instant::now();
@@ -282,25 +316,7 @@ impl<B: Backend> Fanout<B> {
         match wish {
             StreamCommand::Open { .. } => unreachable!("it was looked at first"),
             StreamCommand::Create(create, credit) => {
-                // In this order: the compaction may not lie beyond what the watcher starts from.
-                let compacted = self.store.compacted();
-                let current = self.store.current();
-                let created = create.into_inner().map_err(WatchRefusal::Denied).and_then(|create| {
-                    self.watchers.create(stream, create, current, compacted).map_err(WatchRefusal::Invalid)
-                });
-                // Before the answer: whoever has it may look at the metrics.
-                self.tell();
-                match created {
-                    Ok(created) => {
-                        outbox.answer(Message::Created { id: created.id, revision: current }, credit);
-                        if let Some(compacted) = created.compacted {
-                            let to = WatcherId { stream, id: created.id };
-                            outbox.add(Delivery { to, what: Payload::Compacted { compacted } });
-                        }
-                        self.schedule(stream, Instant::now());
-                    }
-                    Err(why) => outbox.answer(Message::Refused { why, revision: current }, credit),
-                }
+                self.create(stream, create.into_inner().map_err(WatchRefusal::Denied), &outbox, credit);
             }
             StreamCommand::Cancel(id, credit) => {
                 if self.watchers.cancel(WatcherId { stream, id }) {
@@ -314,6 +330,33 @@ impl<B: Backend> Fanout<B> {
                 }
                 drop(credit);
             }
+        }
+    }
+
+    fn create(&mut self, stream: StreamId, create: Result<Create, WatchRefusal>, outbox: &Outbox, credit: Credit) {
+        // In this order: the compaction may not lie beyond what the watcher starts from.
+        let compacted = self.store.compacted();
+        let revision = self.store.current();
+        let key_bytes = create.as_ref().map_or(0, |create| create.key.len() + create.range_end.len());
+        let Some(charge) = self.driver.memory().try_charge(Consumer::Watchers, WATCHER_BYTES + key_bytes) else {
+            return outbox.answer(Message::OverBudget { revision }, credit);
+        };
+        let created = create.and_then(|create| {
+            let registration = Registration { span: create.span(), filter: create.interest.filter, _charge: charge };
+            let created = self.watchers.create(stream, create, revision, compacted).map_err(WatchRefusal::Invalid)?;
+            Ok((created, Box::new(registration)))
+        });
+        // Before the answer: whoever has it may look at the metrics.
+        self.tell();
+        match created {
+            Ok((created, registration)) => {
+                outbox.answer(Message::Created { id: created.id, revision, registration }, credit);
+                if let Some(compacted) = created.compacted {
+                    outbox.add_compacted(created.id, compacted);
+                }
+                self.schedule(stream, Instant::now());
+            }
+            Err(why) => outbox.answer(Message::Refused { why, revision }, credit),
         }
     }
 
@@ -340,7 +383,7 @@ impl<B: Backend> Fanout<B> {
         }
         if self.streams.is_empty() {
             self.store.forget_news();
-            self.steps.reading = None;
+            (self.steps.reading, self.steps.scanning) = (None, None);
             self.steps.asked.clear();
             self.leader = LeaderCheck::default();
         }
@@ -363,7 +406,7 @@ impl<B: Backend> Fanout<B> {
 
     /// Offers followers everything up to a revision, or as much of it as fits into a turn, the last revision whole. Tells how many offers it made.
     fn advance_to(&mut self, upto: i64) -> usize {
-        let (offers, mut offer) = (Cell::new(0), offer(&self.streams));
+        let (offers, mut offer) = (Cell::new(0), offer(&self.streams, self.driver.memory()));
         let mut offer = |delivery| {
             offers.set(offers.get() + 1);
             offer(delivery)
@@ -404,22 +447,43 @@ impl<B: Backend> Fanout<B> {
 
     /// One step for laggards.
     fn catch_up(&mut self) -> Result<(), Fault> {
-        self.watchers.on_compacted(self.store.compacted(), &mut offer(&self.streams));
+        self.watchers.on_compacted(self.store.compacted(), &mut offer(&self.streams, self.driver.memory()));
         let allowed = self.chunk_size();
         let (mut reading, size) = match self.steps.reading.take() {
             Some((reading, size)) if size.bytes <= allowed.bytes => (reading, size),
             // Also if so many laggards have come meanwhile that it would be too large.
             _ => {
                 let Some(from) = self.watchers.wanted() else { return Ok(()) };
-                (HistoryRead::new(&self.store, from, self.watchers.position(), allowed), allowed)
+                let chunk = self.settings.limits.chunk;
+                let revision_max = ChunkSize { rows: chunk.rows.saturating_mul(LARGE_REVISION_CHUNKS), ..chunk };
+                let reading = HistoryRead::new(&self.store, from, self.watchers.position(), allowed);
+                (reading.with_revision_max(revision_max), allowed)
             }
         };
         match reading.advance()? {
             Step::More => self.steps.reading = Some((reading, size)),
-            Step::Done(chunk) => self.watchers.on_chunk(&chunk, &mut offer(&self.streams)),
+            Step::Done(chunk) => self.watchers.on_chunk(&chunk, &mut offer(&self.streams, self.driver.memory())),
+            Step::TooLarge(revision) => {
+                self.steps.scanning = Some((self.watchers.begin_large(revision), Revision::new(revision, 0)));
+            }
             // The next step ends whoever needed it.
             Step::Compacted => {}
-            Step::TooLarge(_) => unreachable!("revisions have no limit"),
+        }
+        Ok(())
+    }
+
+    /// One step through a revision that is too large for a chunk.
+    fn scan(&mut self, mut scan: LargeRevision, next: Revision) -> Result<(), Fault> {
+        let step = ChunkSize { rows: self.settings.limits.chunk.rows, bytes: limits::WATCH_STEP_BYTES };
+        let read = self.store.changes(next, Revision::end_of(scan.revision()), step)?;
+        // The next catch-up cancels the watchers that needed it.
+        if scan.revision() < self.store.compacted() {
+            return Ok(());
+        }
+        read.rows.iter().for_each(|(at, change)| self.watchers.scan_large(&mut scan, *at, change));
+        match read.next {
+            Some(next) => self.steps.scanning = Some((scan, next)),
+            None => self.watchers.on_large(&scan, &mut offer(&self.streams, self.driver.memory())),
         }
         Ok(())
     }
@@ -429,9 +493,9 @@ impl<B: Backend> Fanout<B> {
         if mutated!(ChunkUnbounded) {
             return ChunkSize { rows: usize::MAX, bytes: usize::MAX };
         }
-        let Limits { chunk, waiting_bytes, .. } = self.settings.limits;
-        let room = (waiting_bytes as u64).saturating_sub(self.line.counts.held_bytes.load(Ordering::Relaxed));
-        let is_crowded = room < chunk.bytes.saturating_mul(self.watchers.slow()) as u64;
+        let (chunk, memory) = (self.settings.limits.chunk, self.driver.memory());
+        let free = memory.limit(Consumer::WatchEvents).saturating_sub(memory.used(Consumer::WatchEvents));
+        let is_crowded = free < chunk.bytes.saturating_mul(self.watchers.slow());
         ChunkSize { bytes: if is_crowded { chunk.bytes / CROWDED_PART } else { chunk.bytes }, ..chunk }
     }
 
@@ -496,6 +560,13 @@ impl<B: Backend> Fanout<B> {
 }
 
 /// The way of a delivery into its stream's outbox. What is for a stream that is gone is taken and forgotten.
-fn offer(streams: &BTreeMap<StreamId, Client>) -> impl FnMut(Delivery) -> SendResult + '_ {
-    |delivery| streams.get(&delivery.to.stream).map_or(SendResult::Yes, |client| client.outbox.offer(delivery))
+fn offer<'a>(
+    streams: &'a BTreeMap<StreamId, Client>,
+    memory: &'a MemoryBudget,
+) -> impl FnMut(Delivery) -> SendResult + 'a {
+    let mut sharing = Sharing::new(memory);
+    move |delivery| match streams.get(&delivery.to.stream) {
+        Some(client) => client.outbox.offer(delivery, &mut sharing),
+        None => SendResult::Yes,
+    }
 }

@@ -8,10 +8,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
+use detcd_core::mvcc::key_range::KeyRange;
 use detcd_core::reply::Rejected;
-use detcd_core::watch::{CreateError, Delivery, Payload, SendResult, StreamId};
+use detcd_core::watch::{CreateError, Delivery, Filter, Payload, SendResult, StreamId, WatchOptions};
+use detcd_io::memory::{Charge, Priority};
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tonic::Status;
+
+use super::queued::{QueuedEvents, Sharing};
+
+/// Queue slots that are covered by the stream's own charge.
+const FREE_SLOTS: usize = 16;
 
 /// A place among the requests under way of one stream.
 pub(super) type Credit = OwnedSemaphorePermit;
@@ -20,15 +27,28 @@ pub(super) type Credit = OwnedSemaphorePermit;
 #[derive(Debug)]
 pub(crate) enum Message {
     /// A watcher is there.
-    Created { id: i64, revision: i64 },
+    Created { id: i64, revision: i64, registration: Box<Registration> },
     /// A watcher was not created.
     Refused { why: WatchRefusal, revision: i64 },
+    /// A watcher was not created, because the memory budget has no space for it.
+    OverBudget { revision: i64 },
     /// A watcher was cancelled by its client.
     Cancelled { id: i64, revision: i64 },
     /// Everything up to a revision was told; with id -1 for all watchers of the stream.
     Progress { id: i64, revision: i64 },
-    /// What a watcher gets.
-    Delivery(Delivery),
+    /// The revision that a watcher needs next is compacted.
+    Compacted { id: i64, compacted: i64 },
+    /// Events for a watcher.
+    Events { id: i64, revision: i64, events: QueuedEvents, interest: WatchOptions },
+}
+
+/// What a stream keeps of each of its watchers.
+#[derive(Debug)]
+pub(crate) struct Registration {
+    pub(super) span: KeyRange,
+    pub(super) filter: Filter,
+    /// Covers the watcher in the fan-out, too.
+    pub(super) _charge: Charge,
 }
 
 /// Why a watcher was not created.
@@ -81,8 +101,6 @@ pub struct Counts {
     pub events: AtomicU64,
     /// Changes that wait for clients.
     pub pending_events: AtomicU64,
-    /// Their bytes, and those of the largest response of each stream: a client may never take it, and the stream's encoder keeps a buffer of that size.
-    pub held_bytes: AtomicU64,
     /// The most bytes that changes ever waited with, one message alone apart, since start.
     pub fullest_bytes: AtomicU64,
     /// The most messages that ever waited on one stream, answers apart, since start.
@@ -127,14 +145,15 @@ pub(crate) struct Outbox {
     size: OutboxSize,
     line: Arc<Line>,
     state: Mutex<State>,
+    _charge: Charge,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct State {
     queue: VecDeque<Queued>,
     bytes: usize,
-    /// Bytes of the largest message that has left the queue.
-    largest: usize,
+    /// For the slots of `queue` beyond [`FREE_SLOTS`].
+    slots: Charge,
     /// Messages that are no answers.
     messages: usize,
     /// Something was refused since the reader made room.
@@ -149,40 +168,61 @@ struct State {
 struct Queued {
     message: Message,
     credit: Option<Credit>,
+    /// The bytes and the number of its events.
+    cost: (usize, u64),
 }
 
 impl Outbox {
-    pub(super) fn new(id: StreamId, size: OutboxSize, line: Arc<Line>) -> Self {
-        Self { id, size, line, state: Mutex::default() }
+    /// An empty outbox. `charge` covers the stream; `slots` is grown with its queue.
+    pub(super) fn new(id: StreamId, size: OutboxSize, line: Arc<Line>, charge: Charge, slots: Charge) -> Self {
+        let (queue, end, reader) = (VecDeque::new(), None, None);
+        let state = State { queue, bytes: 0, slots, messages: 0, is_starved: false, end, is_closed: false, reader };
+        Self { id, size, line, state: Mutex::new(state), _charge: charge }
     }
 
     /// Offers changes, or the end of a watcher. Who reads is woken by [`Line::wake_readers`].
-    pub(super) fn offer(&self, delivery: Delivery) -> SendResult {
+    pub(super) fn offer(&self, delivery: Delivery, sharing: &mut Sharing<'_>) -> SendResult {
         let (bytes, events) = cost(&delivery);
         let mut state = self.lock();
         if state.is_closed {
             return SendResult::Yes;
         }
-        let is_full = self.size.messages <= state.messages || self.size.bytes < state.bytes + bytes;
-        if is_full && 0 < state.messages {
+        if 0 < state.messages && (self.size.bytes < state.bytes + bytes || !self.reserve_slot(&mut state)) {
             state.is_starved = true;
             return SendResult::Full;
         }
         self.line.counts.pending_events.fetch_add(events, Ordering::Relaxed);
-        self.line.counts.held_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         state.bytes += bytes;
         if 0 < state.messages {
             self.line.counts.fullest_bytes.fetch_max(state.bytes as u64, Ordering::Relaxed);
         }
-        self.queue(&mut state, Message::Delivery(delivery), None);
+        let id = delivery.to.id;
+        let message = match delivery.what {
+            Payload::Events { revision, events, interest } => {
+                Message::Events { id, revision, events: sharing.queue(events), interest }
+            }
+            Payload::Stored { revision, events, interest } => {
+                Message::Events { id, revision, events: QueuedEvents::Stored(events), interest }
+            }
+            Payload::Compacted { compacted } => Message::Compacted { id, compacted },
+        };
+        self.queue(&mut state, Queued { message, credit: None, cost: (bytes, events) });
         self.line.wake_later(state.reader.take());
         SendResult::Yes
     }
 
+    /// Whether the outbox's size and the memory budget allow another message.
+    fn reserve_slot(&self, state: &mut State) -> bool {
+        // A queue doubles when it grows.
+        let wanted = 2 * (state.messages + 1).saturating_sub(FREE_SLOTS) * size_of::<Queued>();
+        let more = wanted.saturating_sub(state.slots.bytes());
+        state.messages < self.size.messages && (more == 0 || state.slots.try_grow(more, Priority::Low))
+    }
+
     /// Tells progress, if there is room: it is only a courtesy.
     pub(super) fn offer_progress(&self, id: i64, revision: i64) -> SendResult {
-        let state = self.lock();
-        if self.size.messages <= state.messages {
+        let mut state = self.lock();
+        if !self.reserve_slot(&mut state) {
             return SendResult::Full;
         }
         self.push(state, Message::Progress { id, revision }, None);
@@ -194,9 +234,9 @@ impl Outbox {
         self.push(self.lock(), message, Some(credit));
     }
 
-    /// Tells more about a watcher that was just created.
-    pub(super) fn add(&self, delivery: Delivery) {
-        self.push(self.lock(), Message::Delivery(delivery), None);
+    /// Reports that a watcher that was just created starts below the compacted revision.
+    pub(super) fn add_compacted(&self, id: i64, compacted: i64) {
+        self.push(self.lock(), Message::Compacted { id, compacted }, None);
     }
 
     /// Ends the stream after what is in it.
@@ -209,7 +249,11 @@ impl Outbox {
     /// The next message, or the end.
     pub(crate) fn poll_next(&self, context: &Context<'_>) -> Poll<Result<Message, Status>> {
         let mut state = self.lock();
-        let Some(Queued { message, credit }) = state.queue.pop_front() else {
+        let Some(Queued { message, credit, cost: (bytes, events) }) = state.queue.pop_front() else {
+            if 0 < state.slots.bytes() {
+                state.queue = VecDeque::new();
+                state.slots.shrink_to(0);
+            }
             if let Some(status) = state.end.take() {
                 return Poll::Ready(Err(status));
             }
@@ -219,11 +263,8 @@ impl Outbox {
         if credit.is_none() {
             state.messages -= 1;
         }
-        if let Message::Delivery(delivery) = &message {
-            let (bytes, events) = cost(delivery);
+        if 0 < events {
             state.bytes -= bytes;
-            self.line.counts.held_bytes.fetch_sub(bytes.min(state.largest) as u64, Ordering::Relaxed);
-            state.largest = state.largest.max(bytes);
             self.line.counts.pending_events.fetch_sub(events, Ordering::Relaxed);
             self.line.counts.events.fetch_add(events, Ordering::Relaxed);
         }
@@ -240,14 +281,9 @@ impl Outbox {
         let mut state = self.lock();
         state.is_closed = true;
         let queue = std::mem::take(&mut state.queue);
-        let bytes = std::mem::take(&mut state.bytes) + std::mem::take(&mut state.largest);
+        state.slots.shrink_to(0);
         drop(state);
-        let events = |queued: &Queued| match &queued.message {
-            Message::Delivery(delivery) => cost(delivery).1,
-            _ => 0,
-        };
-        self.line.counts.pending_events.fetch_sub(queue.iter().map(events).sum(), Ordering::Relaxed);
-        self.line.counts.held_bytes.fetch_sub(bytes as u64, Ordering::Relaxed);
+        self.line.counts.pending_events.fetch_sub(queue.iter().map(|queued| queued.cost.1).sum(), Ordering::Relaxed);
         self.line.tell(|turns| turns.closed.push(self.id));
     }
 
@@ -256,16 +292,16 @@ impl Outbox {
     }
 
     fn push(&self, mut state: MutexGuard<'_, State>, message: Message, credit: Option<Credit>) {
-        self.queue(&mut state, message, credit);
+        self.queue(&mut state, Queued { message, credit, cost: (0, 0) });
         wake(state);
     }
 
-    fn queue(&self, state: &mut State, message: Message, credit: Option<Credit>) {
-        if credit.is_none() {
+    fn queue(&self, state: &mut State, queued: Queued) {
+        if queued.credit.is_none() {
             state.messages += 1;
             self.line.counts.fullest_messages.fetch_max(state.messages as u64, Ordering::Relaxed);
         }
-        state.queue.push_back(Queued { message, credit });
+        state.queue.push_back(queued);
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -285,6 +321,7 @@ fn wake(mut state: MutexGuard<'_, State>) {
 fn cost(delivery: &Delivery) -> (usize, u64) {
     match &delivery.what {
         Payload::Events { events, .. } => (events.cost_bytes(), events.len() as u64),
+        Payload::Stored { events, .. } => (0, events.count as u64),
         Payload::Compacted { .. } => (0, 0),
     }
 }
@@ -295,7 +332,8 @@ mod tests {
     use bytes::Bytes;
     use detcd_core::apply::EventKind;
     use detcd_core::mvcc::KeyValue;
-    use detcd_core::watch::{Change, PreviousValue, WatchOptions, WatcherId};
+    use detcd_core::watch::{Change, PreviousValue, WatcherId};
+    use detcd_io::memory::{Consumer, MemoryBudget, Shares};
     use tokio::sync::Semaphore;
 
     fn delivery(bytes: usize) -> Delivery {
@@ -307,7 +345,31 @@ mod tests {
     }
 
     fn outbox(bytes: usize, messages: usize) -> Outbox {
-        Outbox::new(StreamId(1), OutboxSize { bytes, messages }, Arc::default())
+        let charge = || MemoryBudget::default().open(Consumer::WatchEvents);
+        Outbox::new(StreamId(1), OutboxSize { bytes, messages }, Arc::default(), charge(), charge())
+    }
+
+    fn offer(outbox: &Outbox, bytes: usize) -> SendResult {
+        outbox.offer(delivery(bytes), &mut Sharing::new(&MemoryBudget::default()))
+    }
+
+    #[test]
+    fn shared_events_are_charged_once_and_beyond_the_share_they_stay_in_the_store() {
+        let budget = MemoryBudget::new(Shares::default().with(Consumer::WatchEvents, 8_000));
+        let (outboxes, first) = ([outbox(1 << 20, 4), outbox(1 << 20, 4)], delivery(5_000));
+        let mut sharing = Sharing::new(&budget);
+        for (outbox, delivery) in
+            outboxes.iter().flat_map(|outbox| [(outbox, first.clone()), (outbox, delivery(5_000))])
+        {
+            assert_eq!(outbox.offer(delivery, &mut sharing), SendResult::Yes);
+        }
+        drop(sharing);
+        for outbox in &outboxes {
+            assert_eq!(budget.used(Consumer::WatchEvents), cost(&first).0);
+            assert!(matches!(pop(outbox), Some(Message::Events { events: QueuedEvents::InMemory(..), .. })));
+            assert!(matches!(pop(outbox), Some(Message::Events { events: QueuedEvents::Stored(_), .. })));
+        }
+        assert_eq!(budget.used(Consumer::WatchEvents), 0);
     }
 
     fn pop(outbox: &Outbox) -> Option<Message> {
@@ -330,9 +392,9 @@ mod tests {
     fn a_full_outbox_refuses_and_tells_once_when_it_has_room() {
         let outbox = outbox(1 << 20, 4);
         for _ in 0..4 {
-            assert_eq!(outbox.offer(delivery(1)), SendResult::Yes);
+            assert_eq!(offer(&outbox, 1), SendResult::Yes);
         }
-        assert_eq!((outbox.offer(delivery(1)), pending(&outbox)), (SendResult::Full, 4));
+        assert_eq!((offer(&outbox, 1), pending(&outbox)), (SendResult::Full, 4));
         assert!(pop(&outbox).is_some());
         assert!(outbox.line.take().drained.is_empty(), "one place is not half of it");
         assert!(pop(&outbox).is_some());
@@ -346,27 +408,22 @@ mod tests {
     #[test]
     fn one_message_may_be_larger_than_all_room() {
         let outbox = outbox(100, 9);
-        assert_eq!(outbox.offer(delivery(5_000)), SendResult::Yes);
-        assert_eq!(outbox.offer(delivery(0)), SendResult::Full);
+        assert_eq!(offer(&outbox, 5_000), SendResult::Yes);
+        assert_eq!(offer(&outbox, 0), SendResult::Full);
         assert_eq!(fullest(&outbox), (0, 1), "one message alone does not count");
-        assert!(5_000 <= outbox.line.counts.held_bytes.load(Ordering::Relaxed));
         assert!(pop(&outbox).is_some());
         assert_eq!(outbox.line.take().drained, [StreamId(1)]);
-        assert_eq!(outbox.offer(delivery(0)), SendResult::Yes);
-        assert!(pop(&outbox).is_some());
-        assert_eq!(outbox.line.counts.held_bytes.load(Ordering::Relaxed), cost(&delivery(5_000)).0 as u64);
-        outbox.close();
-        assert_eq!(outbox.line.counts.held_bytes.load(Ordering::Relaxed), 0);
+        assert_eq!(offer(&outbox, 0), SendResult::Yes);
     }
 
     #[test]
     fn answers_find_room_and_give_their_credit_back_when_they_leave() {
         let (outbox, credits) = (outbox(0, 1), Arc::new(Semaphore::new(1)));
-        assert_eq!(outbox.offer(delivery(1)), SendResult::Yes);
+        assert_eq!(offer(&outbox, 1), SendResult::Yes);
         outbox.offer_progress(-1, 2);
         let credit = Arc::clone(&credits).try_acquire_owned().unwrap();
         outbox.answer(Message::Cancelled { id: 0, revision: 2 }, credit);
-        assert!(matches!(pop(&outbox), Some(Message::Delivery(_))));
+        assert!(matches!(pop(&outbox), Some(Message::Events { .. })));
         assert_eq!(credits.available_permits(), 0);
         assert!(matches!(pop(&outbox), Some(Message::Cancelled { .. })), "progress found no room");
         assert_eq!(credits.available_permits(), 1);
@@ -375,11 +432,10 @@ mod tests {
     #[test]
     fn what_nobody_reads_any_more_is_not_pending() {
         let outbox = outbox(1 << 20, 4);
-        assert_eq!(outbox.offer(delivery(1)), SendResult::Yes);
+        assert_eq!(offer(&outbox, 1), SendResult::Yes);
         outbox.end(Status::unavailable("over"));
         outbox.close();
-        assert_eq!((outbox.offer(delivery(1)), pending(&outbox)), (SendResult::Yes, 0));
-        assert_eq!(outbox.line.counts.held_bytes.load(Ordering::Relaxed), 0);
+        assert_eq!((offer(&outbox, 1), pending(&outbox)), (SendResult::Yes, 0));
         assert_eq!(outbox.line.take().closed, [StreamId(1)]);
         let end = outbox.poll_next(&Context::from_waker(Waker::noop()));
         assert!(matches!(end, Poll::Ready(Err(status)) if status.message() == "over"));

@@ -21,6 +21,7 @@ mod load;
 mod locks;
 mod maintenance;
 mod member;
+mod memory_budget;
 mod monitoring;
 mod network;
 mod overload;

@@ -21,14 +21,14 @@ use crate::member::Home;
 const PATIENCE: Duration = Duration::from_secs(20);
 
 /// One watch stream and a client to write with.
-struct Watcher {
+pub(crate) struct Watcher {
     asks: Option<mpsc::Sender<pb::WatchRequest>>,
     responses: Streaming<pb::WatchResponse>,
     kv: KvClient<Channel>,
 }
 
 impl Watcher {
-    async fn open(home: &Home) -> Self {
+    pub(crate) async fn open(home: &Home) -> Self {
         let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{}", home.client_port)).unwrap();
         let channel = endpoint.connect().await.unwrap();
         let (asks, requests) = mpsc::channel(100);
@@ -54,14 +54,14 @@ impl Watcher {
     }
 
     /// Creates a watcher and takes the answer.
-    async fn create(&mut self, request: pb::WatchCreateRequest) -> pb::WatchResponse {
+    pub(crate) async fn create(&mut self, request: pb::WatchCreateRequest) -> pb::WatchResponse {
         self.ask(RequestUnion::CreateRequest(request)).await;
         let answer = self.next().await;
         assert!(answer.created);
         answer
     }
 
-    async fn next(&mut self) -> pb::WatchResponse {
+    pub(crate) async fn next(&mut self) -> pb::WatchResponse {
         tokio::time::timeout(PATIENCE, self.responses.message()).await.unwrap().unwrap().unwrap()
     }
 
@@ -71,7 +71,7 @@ impl Watcher {
         assert!(waited.is_err(), "{waited:?}");
     }
 
-    async fn put(&mut self, key: &str, value: impl Into<Bytes>) -> i64 {
+    pub(crate) async fn put(&mut self, key: &str, value: impl Into<Bytes>) -> i64 {
         let request = pb::PutRequest { key: key.to_owned().into(), value: value.into(), ..Default::default() };
         self.kv.put(request).await.unwrap().into_inner().header.unwrap().revision
     }
@@ -82,7 +82,7 @@ impl Watcher {
     }
 }
 
-fn prefix(key: &str) -> pb::WatchCreateRequest {
+pub(crate) fn prefix(key: &str) -> pb::WatchCreateRequest {
     let mut range_end = key.as_bytes().to_vec();
     *range_end.last_mut().unwrap() += 1;
     pb::WatchCreateRequest { key: key.to_owned().into(), range_end: range_end.into(), ..Default::default() }
@@ -419,21 +419,21 @@ async fn a_member_that_ends_serves_watchers_to_the_last() {
 }
 
 #[tokio::test]
-async fn a_long_past_comes_at_once_only_while_all_streams_together_hold_little() {
+async fn history_comes_in_smaller_responses_while_stalled_watchers_hold_the_share() {
     let directory = tempfile::tempdir().unwrap();
-    let home = Home::new(directory.path());
+    // Events get 16 MiB of it, and a chunk has 4 MiB.
+    let home = Home::new(directory.path()).with(&["--memory-budget=256MiB"]);
     let (_member, mut kv) = home.start().await;
-    for _ in 0..3 {
+    for _ in 0..40 {
         let put = pb::PutRequest { key: "k".into(), value: vec![b'v'; 1 << 20].into(), ..Default::default() };
         kv.put(put).await.unwrap();
     }
-    let (mut open, mut events) = (Vec::new(), Vec::new());
-    for _ in 0..20 {
+    let (mut stalled, mut events) = (Vec::new(), Vec::new());
+    for _ in 0..8 {
         let mut watcher = Watcher::open(&home).await;
         watcher.create(pb::WatchCreateRequest { start_revision: 1, ..prefix("k") }).await;
         events.push(watcher.next().await.events.len());
-        open.push(watcher);
+        stalled.push(watcher);
     }
-    // Sixteen times 3 MiB leave no room for a chunk of 16 in 64.
-    assert_eq!(events, [[3; 16].as_slice(), &[1; 4]].concat());
+    assert_eq!((events[0], events[7]), (4, 1));
 }

@@ -1,0 +1,197 @@
+//! Clients cannot make a member exceed its memory budget, and other clients are served meanwhile.
+//!
+//! `make memory-drill` plays the same at full size, beside etcd.
+
+use bytes::Bytes;
+use detcd_proto::etcdserverpb as pb;
+use detcd_proto::etcdserverpb::kv_client::KvClient;
+use detcd_proto::etcdserverpb::request_op::Request;
+use detcd_proto::mvccpb::Event;
+use tonic::Code;
+use tonic::transport::Channel;
+
+use crate::member::{Home, Member};
+use crate::watch::{Watcher, prefix};
+
+const MIB: usize = 1 << 20;
+
+/// A member with the smallest budget: 19 MiB for responses, 8 for requests, 4 for watch events.
+async fn start(directory: &tempfile::TempDir) -> (Home, Member, KvClient<Channel>) {
+    let home = Home::new(directory.path()).with(&["--memory-budget=64MiB", "--max-txn-ops=1000"]);
+    let (member, client) = home.start().await;
+    (home, member, client.max_decoding_message_size(usize::MAX))
+}
+
+/// The member's peak resident memory, which includes its mapped files.
+fn peak_bytes(member: &Member) -> usize {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", member.id())).unwrap();
+    status.split_whitespace().skip_while(|word| *word != "VmHWM:").nth(1).unwrap().parse::<usize>().unwrap() << 10
+}
+
+fn txn(ops: impl IntoIterator<Item = Request>) -> pb::TxnRequest {
+    let success = ops.into_iter().map(|op| pb::RequestOp { request: Some(op) }).collect();
+    pb::TxnRequest { success, ..Default::default() }
+}
+
+fn key(prefix: &str, number: usize) -> Bytes {
+    format!("{prefix}{number:06}").into()
+}
+
+async fn fill(client: &mut KvClient<Channel>, prefix: &str, keys: usize, bytes: usize) {
+    let value = Bytes::from(vec![b'v'; bytes]);
+    let put = |number| pb::PutRequest { key: key(prefix, number), value: value.clone(), ..Default::default() };
+    for numbers in (0..keys).collect::<Vec<_>>().chunks((MIB / bytes).clamp(1, 1000)) {
+        client.txn(txn(numbers.iter().map(|number| Request::RequestPut(put(*number))))).await.unwrap();
+    }
+}
+
+fn range(prefix: &str) -> pb::RangeRequest {
+    pb::RangeRequest { key: prefix.to_owned().into(), range_end: format!("{prefix}~").into(), ..Default::default() }
+}
+
+fn delete(prefix: &str, prev_kv: bool) -> pb::DeleteRangeRequest {
+    let pb::RangeRequest { key, range_end, .. } = range(prefix);
+    pb::DeleteRangeRequest { key, range_end, prev_kv }
+}
+
+/// The events of the next response, or of all its fragments, and the number of messages.
+async fn next_events(watcher: &mut Watcher) -> (Vec<Event>, usize) {
+    let (mut events, mut messages) = (Vec::new(), 0);
+    loop {
+        let response = watcher.next().await;
+        assert!(!response.canceled, "{response:?}");
+        events.extend(response.events);
+        messages += 1;
+        if !response.fragment {
+            return (events, messages);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_response_beyond_the_budget_is_refused_and_a_write_still_takes_effect() {
+    let directory = tempfile::tempdir().unwrap();
+    let (home, member, mut client) = start(&directory).await;
+    fill(&mut client, "a", 10, MIB).await;
+    assert_eq!(client.range(range("a")).await.unwrap().into_inner().kvs.len(), 10);
+    let before = peak_bytes(&member);
+    let reads = vec![Request::RequestRange(range("a")); 40];
+    let refused = client.txn(txn(reads.clone())).await.unwrap_err();
+    assert!(refused.code() == Code::ResourceExhausted && refused.message().contains("--memory-budget"), "{refused}");
+
+    let put = Request::RequestPut(pb::PutRequest { key: "written".into(), ..Default::default() });
+    let unanswered = client.txn(txn(reads.into_iter().chain([put]))).await.unwrap_err();
+    assert!(
+        unanswered.code() == Code::Unknown && unanswered.message().contains("applied at revision 12"),
+        "{unanswered}"
+    );
+    assert_eq!(client.range(range("written")).await.unwrap().into_inner().count, 1);
+    assert!(peak_bytes(&member) < before + 64 * MIB);
+    home.counts("etcd_server_memory_refusals_total{consumer=\"responses\"} 2\n").await;
+    home.counts("etcd_server_memory_used_bytes{consumer=\"responses\"} 0\n").await;
+}
+
+#[tokio::test]
+async fn a_range_stream_reads_more_than_the_budget_also_after_small_values() {
+    let directory = tempfile::tempdir().unwrap();
+    let (_home, _member, mut client) = start(&directory).await;
+    fill(&mut client, "a0", 100, 1).await;
+    fill(&mut client, "a1", 30, MIB).await;
+    let (mut chunks, mut keys) = (client.range_stream(range("a")).await.unwrap().into_inner(), Vec::new());
+    while let Some(chunk) = chunks.message().await.unwrap() {
+        keys.extend(chunk.range_response.unwrap().kvs.into_iter().map(|kv| Bytes::copy_from_slice(&kv.key)));
+    }
+    assert!(keys.into_iter().eq((0..100).map(|n| key("a0", n)).chain((0..30).map(|n| key("a1", n)))));
+}
+
+#[tokio::test]
+async fn operations_are_counted_before_they_are_decoded() {
+    let directory = tempfile::tempdir().unwrap();
+    let (_home, member, mut client) = start(&directory).await;
+    let before = peak_bytes(&member);
+    let empty = pb::TxnRequest { success: vec![pb::RequestOp::default(); 1_000_000], ..Default::default() };
+    assert_eq!(client.txn(empty).await.unwrap_err().message(), "etcdserver: too many operations in txn request");
+    // Within --max-txn-ops on every path.
+    let inner = txn(vec![Request::RequestTxn(pb::TxnRequest::default()); 490]);
+    let refused = client.txn(txn(vec![Request::RequestTxn(inner); 490])).await.unwrap_err();
+    assert!(refused.code() == Code::ResourceExhausted && refused.message().contains("240590 operations"), "{refused}");
+    assert!(peak_bytes(&member) < before + 32 * MIB);
+}
+
+#[tokio::test]
+async fn a_large_delete_reaches_every_watcher_whole_however_late_it_reads() {
+    const KEYS: usize = 10_000;
+    let directory = tempfile::tempdir().unwrap();
+    let (home, member, mut client) = start(&directory).await;
+    fill(&mut client, "a", KEYS, 1_000).await;
+    let mut watchers = Vec::new();
+    let creates = (0..12).map(|nth| pb::WatchCreateRequest { prev_kv: true, fragment: nth == 1, ..prefix("a") });
+    for create in creates.chain([prefix("a00500"), prefix("b")]) {
+        watchers.push(Watcher::open(&home).await);
+        watchers.last_mut().unwrap().create(create).await;
+    }
+    let before = peak_bytes(&member);
+    assert_eq!(client.delete_range(delete("a", false)).await.unwrap().into_inner().deleted, KEYS as i64);
+    let mut unrelated = watchers.pop().unwrap();
+    let revision = unrelated.put("b", "1").await;
+    assert_eq!(unrelated.next().await.events[0].kv.as_ref().unwrap().mod_revision, revision);
+
+    let keys = |events: &[Event]| events.iter().map(|event| event.kv.clone().unwrap().key).collect::<Vec<_>>();
+    let (events, _) = next_events(&mut watchers.pop().unwrap()).await;
+    assert_eq!(keys(&events), (5_000..5_010).map(|number| key("a", number)).collect::<Vec<_>>());
+    for (watcher, expected) in watchers.iter_mut().zip([1, 5]) {
+        let (events, messages) = next_events(watcher).await;
+        assert_eq!((events.len(), messages), (KEYS, expected));
+        assert!(keys(&events).into_iter().eq((0..KEYS).map(|number| key("a", number))));
+        assert!(events.iter().all(|event| event.prev_kv.as_ref().unwrap().value.len() == 1_000));
+    }
+    assert!(peak_bytes(&member) < before + 64 * MIB);
+}
+
+#[tokio::test]
+async fn a_transaction_sees_its_own_large_delete_and_a_restart_keeps_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let (home, mut member, mut client) = start(&directory).await;
+    fill(&mut client, "a", 10_000, 1).await;
+    let revision = client.range(range("b")).await.unwrap().into_inner().header.unwrap().revision;
+    let put = |key: &'static str| Request::RequestPut(pb::PutRequest { key: key.into(), ..Default::default() });
+    let one = pb::DeleteRangeRequest { key: key("a", 8_000), ..Default::default() };
+    // etcd's check for duplicate keys lets a delete "from this key on" overlap puts.
+    let from = pb::DeleteRangeRequest { key: key("a", 1), range_end: vec![0].into(), prev_kv: false };
+    let (from, again) = (Request::RequestDeleteRange(from), Request::RequestDeleteRange(delete("a009", false)));
+    let ops =
+        [put("b"), from, Request::RequestDeleteRange(one), again, put("a007000"), Request::RequestRange(range("a"))];
+    let responses = client.txn(txn(ops)).await.unwrap().into_inner().responses;
+    let counts = responses.into_iter().filter_map(|op| match op.response? {
+        pb::response_op::Response::ResponseDeleteRange(delete) => Some(delete.deleted),
+        pb::response_op::Response::ResponseRange(range) => Some(range.count),
+        _ => None,
+    });
+    assert_eq!(counts.collect::<Vec<_>>(), [10_000, 0, 0, 2]);
+    member.signal(nix::sys::signal::Signal::SIGTERM);
+    member.wait();
+    let (_member, mut client) = home.start().await;
+    let left = client.range(range("a")).await.unwrap().into_inner().kvs;
+    assert_eq!(
+        left.iter().map(|kv| (&kv.key[..], kv.version)).collect::<Vec<_>>(),
+        [(&b"a000000"[..], 1), (b"a007000", 1)]
+    );
+    let earlier = pb::RangeRequest { revision, count_only: true, ..range("a") };
+    assert_eq!(client.range(earlier).await.unwrap().into_inner().count, 10_000);
+}
+
+#[tokio::test]
+async fn watchers_beyond_their_share_are_refused_and_writes_go_on() {
+    let directory = tempfile::tempdir().unwrap();
+    let (home, _member, _client) = start(&directory).await;
+    let mut watcher = Watcher::open(&home).await;
+    let mut reasons = Vec::new();
+    for _ in 0..5 {
+        let create = pb::WatchCreateRequest { key: vec![b'k'; MIB].into(), ..Default::default() };
+        reasons.push(watcher.create(create).await.cancel_reason.contains("--memory-budget"));
+    }
+    assert_eq!(reasons, [false, false, false, true, true]);
+    watcher.put("a", "1").await;
+    drop(watcher);
+    home.counts("etcd_server_memory_used_bytes{consumer=\"watchers\"} 0\n").await;
+}
