@@ -4,10 +4,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use detcd_core::memory::Consumer;
 use detcd_core::raft::Raft;
 use detcd_io::driver::EngineObserver;
 use detcd_server::context::ServerContext;
 
+use crate::check::memory;
 use crate::cluster::net::Net;
 use crate::record::Recorder;
 use crate::store::SimBackend;
@@ -34,6 +36,8 @@ pub struct Fullest {
     pub entries_kept: u64,
     /// Bytes of replies for which there was still room held at the last look.
     pub reply_bytes_left: usize,
+    /// A consumer that exceeded its share of the memory budget, and what it held.
+    pub overdraft: Option<(Consumer, usize)>,
 }
 
 /// A record that all lives share.
@@ -86,6 +90,7 @@ impl Gauges {
         fullest.outbox_bytes = fullest.outbox_bytes.max(counts.fullest_bytes.load(Ordering::Relaxed));
         fullest.outbox_messages = fullest.outbox_messages.max(counts.fullest_messages.load(Ordering::Relaxed));
         fullest.reply_bytes_left = member.reply_budget().held_bytes();
+        fullest.overdraft = fullest.overdraft.or_else(|| memory::overdraft(member.driver().memory()));
     }
 
     fn lock(&self) -> MutexGuard<'_, Fullest> {

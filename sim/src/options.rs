@@ -8,6 +8,7 @@ use std::time::Duration;
 use detcd_core::mvcc::index::IndexLoader;
 use detcd_io::entropy::Entropy;
 use detcd_io::limits;
+use detcd_io::memory::{Consumer, Shares};
 use detcd_io::store::history::ChunkSize;
 use detcd_io::store::online_copy::Chunk;
 use detcd_io::store::overlay::OverlayMax;
@@ -339,6 +340,17 @@ impl Options {
             options.lockers = pick(&mut dice_of(seed, "locks\0"), &[0, 0, 3, 5]);
         }
         options
+    }
+
+    /// The shares of the memory budget. Small ones leave watch events in the store, and make large responses fail.
+    #[must_use]
+    pub fn memory_shares(&self) -> Shares {
+        let (mut dice, limits) = (dice_of(self.seed, "memory"), self.watch.limits);
+        let ample = 4 * limits.outbox.bytes.max(limits.chunk.bytes);
+        let shares = Shares::default().with(Consumer::WatchEvents, pick(&mut dice, &[ample, ample, 1_000]));
+        // Clients that list their keys or fill a quota cannot do without large responses.
+        let may_refuse = self.kind == Kind::Engine && self.member.quota_bytes == 0 && self.watch.page.is_none();
+        if may_refuse && chance(&mut dice, 300) { shares.with(Consumer::Responses, 3_000) } else { shares }
     }
 
     /// How much is held and done at once.

@@ -103,6 +103,7 @@ pub(crate) fn configure_as(options: &MemberOptions, who: &[String]) -> Config {
 pub(crate) fn limited(mut config: Config, options: &Options, place: usize) -> Config {
     let load = &options.watch;
     config.watch.limits = load.limits;
+    config.limits.memory = options.memory_shares();
     config.store.overlay_max = options.member.overlay_max;
     let drift = options.cluster.clocks.drift;
     if drift > 0 {

@@ -106,6 +106,7 @@ fn each_bound_is_seen() {
         rows_at_once: limits.chunk.rows,
         entries_kept: 2 * options.member.catch_up_entries + options.member.snapshot_entries + 2 * 1_024,
         reply_bytes_left: 0,
+        overdraft: None,
     };
     let judge = |full: Fullest| bounds::check(&options, &full, &Rows::default()).err().map(|broken| broken.promise);
     assert_eq!(judge(full), None);

@@ -7,7 +7,7 @@ use super::quiet_period::QuietPeriod;
 use super::quota::{self, Quotas};
 use super::replay::{self, has_log};
 use super::rights::{self, Grounds};
-use super::{Violation, archive, bounds, heard, latency, lease, lease_headers, locks, progress, watch};
+use super::{Violation, archive, bounds, heard, latency, lease, lease_headers, locks, memory, progress, watch};
 use crate::clients::context::ClientContext;
 use crate::leases::LeaseHistory;
 use crate::machine::Machine;
@@ -56,6 +56,7 @@ pub(crate) fn judge(
     lease::check(leases, foremost.expect("there is a member").look().tables(), &rows, end)?;
     watch::check(watches, &rows, replayed.compactions(), options.watch.limits.fragment_bytes)?;
     used.iter().try_for_each(|world| bounds::check(&world.options, &world.fullest(), &rows))?;
+    used.iter().try_for_each(|world| memory::check(&options.memory_shares(), world.fullest().overdraft, &history))?;
     progress::check(&history, quiet)?;
     latency::watchers(options, watches, &history, quiet)?;
     if options.users().is_some() && quiet.laggard.is_some() {

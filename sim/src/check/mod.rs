@@ -15,6 +15,7 @@ pub mod lease_headers;
 pub mod linear;
 pub mod locks;
 pub mod log_progress;
+pub mod memory;
 pub mod model;
 pub mod progress;
 pub mod quiet_period;

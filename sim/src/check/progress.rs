@@ -23,6 +23,8 @@ pub fn check(history: &History, calm: &QuietPeriod) -> Result<(), Violation> {
             Outcome::Answered(_) | Outcome::Rejected(..) => answered += 1,
             // What a quota allows is for another oracle to say.
             Outcome::Uncertain(text) if text == NO_SPACE => {}
+            // So is what fits into the memory budget.
+            Outcome::Refused(text) | Outcome::Uncertain(text) if super::memory::is_too_large(text) => {}
             // So is who may do what.
             Outcome::Refused(text) if is_refusal(text) => {}
             Outcome::Refused(text) | Outcome::Uncertain(text) if text != GIVEN_UP => {

@@ -1,0 +1,76 @@
+//! The memory budget: no consumer exceeds its share, and no client receives a response that could not fit into it.
+//!
+//! The first part trusts the member's accounting. The second checks that accounting from outside.
+
+use detcd_core::memory::{Consumer, Shares};
+use detcd_io::memory::MemoryBudget;
+use detcd_proto::etcdserverpb::TxnResponse;
+use detcd_proto::etcdserverpb::response_op::Response;
+use detcd_proto::mvccpb::KeyValue;
+
+use super::{Promise, Violation};
+use crate::record::{Answer, Ask, History, Operation, Outcome};
+
+/// The consumers that clients drive. The Raft log has its own bound, because one entry may exceed its share.
+const CLIENT_DRIVEN: [Consumer; 3] = [Consumer::Watchers, Consumer::WatchEvents, Consumer::Responses];
+
+/// The first consumer that has ever held more than its share, with the bytes that it held.
+#[must_use]
+pub fn overdraft(budget: &MemoryBudget) -> Option<(Consumer, usize)> {
+    let peaks = CLIENT_DRIVEN.into_iter().map(|consumer| (consumer, budget.peak(consumer)));
+    peaks.into_iter().find(|(consumer, peak)| budget.limit(*consumer) < *peak)
+}
+
+/// Whether an error says that a response does not fit into the budget.
+#[must_use]
+pub fn is_too_large(error: &str) -> bool {
+    error.contains("--memory-budget")
+}
+
+/// Checks what the members accounted for, and what their clients received.
+///
+/// # Errors
+/// The first share that was exceeded, or a refusal without a cause.
+pub fn check(shares: &Shares, overdraft: Option<(Consumer, usize)>, history: &History) -> Result<(), Violation> {
+    let is_refused = |operation: &&Operation| matches!(&operation.outcome, Outcome::Refused(text) | Outcome::Uncertain(text) if is_too_large(text));
+    // No response of a run comes near the default share.
+    let is_ample = shares.get(Consumer::Responses) == Shares::default().get(Consumer::Responses);
+    if let Some(operation) = history.operations.iter().find(is_refused).filter(|_| is_ample) {
+        let what = format!("operation {} was refused although the memory budget is ample", operation.invoked);
+        return Err(Violation::new(Promise::Progress, what).by(operation.invoked));
+    }
+    let responses = history.operations.iter().map(|operation| (Consumer::Responses, response_bytes(operation)));
+    match overdraft.into_iter().chain(responses).find(|(consumer, bytes)| shares.get(*consumer) < *bytes) {
+        Some((consumer, bytes)) => {
+            let (name, share) = (consumer.name(), shares.get(consumer));
+            Err(Violation::new(Promise::Bounds, format!("{name} held {bytes} bytes, and their share is {share}")))
+        }
+        None => Ok(()),
+    }
+}
+
+/// The keys and values of a response that was in memory at once.
+fn response_bytes(operation: &Operation) -> usize {
+    match &operation.outcome {
+        _ if matches!(operation.ask, Ask::Stream(_)) => 0,
+        Outcome::Answered(Answer::Range(range)) => bytes(&range.kvs),
+        Outcome::Answered(Answer::Put(put)) => bytes(put.prev_kv.as_slice()),
+        Outcome::Answered(Answer::Delete(delete)) => bytes(&delete.prev_kvs),
+        Outcome::Answered(Answer::Txn(txn)) => txn_bytes(txn),
+        _ => 0,
+    }
+}
+
+fn txn_bytes(txn: &TxnResponse) -> usize {
+    let of_response = |response: &Response| match response {
+        Response::ResponseRange(range) => bytes(&range.kvs),
+        Response::ResponsePut(put) => bytes(put.prev_kv.as_slice()),
+        Response::ResponseDeleteRange(delete) => bytes(&delete.prev_kvs),
+        Response::ResponseTxn(inner) => txn_bytes(inner),
+    };
+    txn.responses.iter().filter_map(|op| op.response.as_ref()).map(of_response).sum()
+}
+
+fn bytes(kvs: &[KeyValue]) -> usize {
+    kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum()
+}
