@@ -51,7 +51,7 @@ KV_BUGS = ReadBeforeReplay ReportBeforeSync RowsBeforeIndex OwnMatchAtAppend Ser
 KV_BUGS_BETWEEN = ReadWithoutQuorum
 KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2 --overrides trouble=50 --history target/sim/mutants/$(2) --only-broken | grep -E '^[0-9]+ passed' || true
 
-.PHONY: build programs run cluster install package install-test deploy-test upgrade-drill alert-test alert-drill check test sim report-check sim-test sim-coverage crash-images mutants model model-larger kills full-disks explore fuzz fuzz-coverage corpus conformance same-answers conformance-test clients second-opinion second-opinion-mutants bench bench-smoke start-times fix
+.PHONY: build programs run cluster install package install-test deploy-test upgrade-drill alert-test alert-drill memory-drill check test sim report-check sim-test sim-coverage crash-images mutants model model-larger kills full-disks explore fuzz fuzz-coverage corpus conformance same-answers conformance-test clients second-opinion second-opinion-mutants bench bench-smoke start-times fix
 
 # GUIDED=1, also for the verbs that build first, makes a detcd that takes less CPU, for two more builds of it (bench/guided.sh; needs llvm-tools).
 build:
@@ -102,6 +102,11 @@ alert-test:
 # The same rules and etcd's, on real members with real faults (needs Go, Prometheus, jsonnet and strace). ONLY chooses a fault.
 alert-drill: build alert-test
 	cd tests/conformance && go run ./cmd/drill alerts -detcd $(RELEASE)/detcd $(if $(ONLY),-only $(ONLY))
+
+# Requests that strain memory, against detcd with a small budget and against etcd (needs Go): docs/memory.md.
+# SCALE multiplies their size and leaves etcd out, which would be OOM-killed. ONLY chooses a scenario.
+memory-drill: build
+	cd tests/conformance && go run ./cmd/drill memory -detcd $(RELEASE)/detcd $(if $(SCALE),-scale $(SCALE) -with-etcd=false) $(if $(ONLY),-only $(ONLY))
 
 # All that needs only Rust and a C compiler.
 test:

@@ -1,4 +1,5 @@
-// Command drill plays what operators do with real members: upgrades, and faults that must raise alerts.
+// Command drill plays what operators do with real members: upgrades, faults that must raise alerts, and requests
+// that strain memory.
 //
 // It runs in tests/conformance, and builds the real etcd into bin/.
 package main
@@ -26,11 +27,12 @@ type drill func(*flag.FlagSet) func(context.Context, setting) error
 var drills = map[string]drill{
 	"upgrade": upgradeDrill,
 	"alerts":  alertDrill,
+	"memory":  memoryDrill,
 }
 
 func main() {
 	if len(os.Args) < 2 || drills[os.Args[1]] == nil {
-		fmt.Fprintln(os.Stderr, "usage: drill upgrade|alerts -detcd PATH [-only NAME] [-keep]")
+		fmt.Fprintln(os.Stderr, "usage: drill upgrade|alerts|memory -detcd PATH [-only NAME] [-keep]")
 		os.Exit(2)
 	}
 	if err := run(os.Args[1], os.Args[2:]); err != nil {
