@@ -41,7 +41,7 @@ pub(super) enum Written {
     Compacted,
     /// The watcher must be cancelled: its response exceeds gRPC's limit. No message is open.
     TooLarge,
-    /// A compaction removed data of the open message, which cannot be completed. The stream must end.
+    /// A compaction removed data that was measured for a message. The stream must end.
     Interrupted,
 }
 
@@ -55,6 +55,8 @@ pub(super) struct EventWriter {
     previous: Option<PreviousValues>,
     /// The size at which responses are fragmented, if the watcher asked for that.
     fragment_bytes: Option<usize>,
+    /// The length of the event that did not fit into the last fragment.
+    cut_at: Option<usize>,
     stage: Stage,
 }
 
@@ -93,7 +95,7 @@ impl PreviousValues {
 
     /// Keeps the value of the `nth` event if all earlier ones are kept and the budget has space.
     fn offer(&mut self, nth: usize, value: Option<KeyValue>) {
-        let bytes = size_of::<Option<KeyValue>>() + value.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len());
+        let bytes = cached_bytes(&value);
         // Only the first value is urgent: a large revision must not take the share from other watchers.
         let priority = if nth == 0 { Priority::High } else { Priority::Low };
         let is_modest = nth == 0 || self.charge.bytes() + bytes <= self.charge.limit(priority) / 8;
@@ -101,6 +103,10 @@ impl PreviousValues {
             self.cached.push_back(value);
         }
     }
+}
+
+fn cached_bytes(value: &Option<KeyValue>) -> usize {
+    size_of_val(value) + value.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len())
 }
 
 impl Stage {
@@ -116,7 +122,7 @@ impl EventWriter {
         previous: Option<PreviousValues>,
         fragment_bytes: Option<usize>,
     ) -> Self {
-        Self { response, stage: Stage::measuring(&events), events, previous, fragment_bytes }
+        Self { response, stage: Stage::measuring(&events), events, previous, fragment_bytes, cut_at: None }
     }
 
     /// The watcher's ID.
@@ -140,12 +146,7 @@ impl EventWriter {
             if open.events_left == 0 || frame_bytes <= out.len() {
                 return Ok(Visit::Stop);
             }
-            let prev = match self.previous.as_ref().map(|previous| previous.cached.front()) {
-                None => None,
-                Some(Some(cached)) => cached.clone(),
-                Some(None) => reader.store.before(change)?,
-            };
-            let event = event(change, prev);
+            let event = event(change, previous_value(self.previous.as_ref(), 0, change, reader)?);
             let length = field_length(&event);
             let (done, measured) = open.partial.unwrap_or((0, length));
             is_changed = measured != length || open.bytes_left < length;
@@ -168,8 +169,8 @@ impl EventWriter {
             OpenMessage { bytes_left: 1.., .. } => Written::Interrupted,
             _ if self.response.fragment => {
                 if let Some(previous) = &mut self.previous {
-                    previous.cached.clear();
-                    previous.charge.shrink_to(0);
+                    // What is left belongs to the events at which the fragment was cut.
+                    previous.charge.shrink_to(previous.cached.iter().map(cached_bytes).sum());
                 }
                 self.stage = Stage::measuring(&self.events);
                 Written::More
@@ -187,14 +188,15 @@ impl EventWriter {
         let Stage::Measuring(Measurement { ahead, events, bytes, sizes }) = &mut self.stage else { return Ok(None) };
         let head = self.response.encoded_len();
         let (limit, step_end) = (self.fragment_bytes.unwrap_or(usize::MAX), bytes.saturating_add(reader.step.bytes));
-        let mut is_full = false;
+        let (mut is_full, mut is_changed) = (false, false);
         let walk = ahead.step(reader, |change| {
             is_full = 0 < *events && limit <= head + *bytes;
             if is_full || step_end < *bytes {
                 return Ok(Visit::Stop);
             }
-            let prev = if self.previous.is_some() { reader.store.before(change)? } else { None };
+            let prev = previous_value(self.previous.as_ref(), *events, change, reader)?;
             let length = field_length(&event(change, prev.clone()));
+            is_changed |= self.cut_at.take().is_some_and(|measured| measured != length);
             if let Some(previous) = &mut self.previous {
                 previous.offer(*events, prev);
             }
@@ -204,6 +206,7 @@ impl EventWriter {
         })?;
         match walk {
             Walk::Compacted => return Ok(Some(Written::Compacted)),
+            _ if is_changed => return Ok(Some(Written::Interrupted)),
             _ if MESSAGE_BYTES_MAX - FRAGMENT_FLAG_BYTES < head + *bytes => return Ok(Some(Written::TooLarge)),
             Walk::More if !is_full => return Ok(Some(Written::More)),
             Walk::More | Walk::Done => {}
@@ -213,6 +216,7 @@ impl EventWriter {
             let flagged = if self.response.fragment { head } else { head + FRAGMENT_FLAG_BYTES };
             open.events_left = fragment::pieces(sizes, head, flagged, limit)[0];
             open.bytes_left = sizes[..open.events_left].iter().sum();
+            self.cut_at = sizes.get(open.events_left).copied();
             self.response.fragment = is_full || open.events_left < *events;
         }
         write_head(&self.response, open.bytes_left, out);
@@ -229,6 +233,20 @@ pub(super) fn write_head(response: &WatchResponse, event_bytes: usize, out: &mut
     out.put_u8(0);
     out.put_u32(u32::try_from(length + event_bytes).expect("the message was measured"));
     response.encode_raw(out);
+}
+
+/// The previous value for the `nth` unwritten event, if the watcher asked for it.
+fn previous_value<B: Backend>(
+    previous: Option<&PreviousValues>,
+    nth: usize,
+    change: &Change,
+    reader: &EventReader<'_, B>,
+) -> Result<Option<KeyValue>, Fault> {
+    match previous.map(|previous| previous.cached.get(nth)) {
+        None => Ok(None),
+        Some(Some(cached)) => Ok(cached.clone()),
+        Some(None) => reader.store.before(change),
+    }
 }
 
 fn event(change: &Change, prev: Option<KeyValue>) -> Event {
