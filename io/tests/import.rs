@@ -341,7 +341,7 @@ fn a_failing_disk_ends_an_import_and_the_next_start_begins_again() {
     let disk = case.in_memory();
     disk.fail_syncs(1);
     let failed = boot_in_memory(&disk, &MemoryStores::default()).err().unwrap();
-    assert!(failed.to_string().starts_with("cannot write d/member/lmdb.tmp: "), "{failed}");
+    assert!(failed.to_string().starts_with("cannot sync d/member/lmdb.tmp/importing: "), "{failed}");
     assert!(disk.bytes(Path::new("d/member/snap/db")).is_some() && names(&disk, "d/member/lmdb").is_empty());
     check(&case, &live_on(boot_in_memory(&disk, &MemoryStores::default()).unwrap()));
 }

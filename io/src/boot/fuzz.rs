@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use detcd_core::ids::{Index, Term};
 use detcd_core::membership::Membership;
-use detcd_core::raft::{Configuration, Effect, Effects, Input, LogPosition, Raft, Timer};
+use detcd_core::raft::{Configuration, Effect, Effects, Entry, EntryRange, Input, LogPosition, Raft, Timer};
 
 use self::input::{DATA_DIR, WAL_APART};
 use super::execute::{BootError, Booted, Start, boot};
@@ -26,9 +26,9 @@ use crate::disk::{Disk, Kind, MemoryDisk};
 use crate::fault::Fault;
 use crate::store::backend::Backend;
 use crate::store::memory::{MemoryBackend, MemoryStores};
-use crate::wal::Name;
 use crate::wal::entry::Metadata;
 use crate::wal::fuzz::ready;
+use crate::wal::{EntryReader, Name};
 use crate::workers::apply::{Applier, ApplyBudget, ApplyReport};
 
 /// What became of the tree.
@@ -58,7 +58,9 @@ struct World {
 #[derive(Debug, PartialEq)]
 struct Facts {
     metadata: Metadata,
+    /// With its entries evicted, since two starts may keep different ones in memory.
     raft: Raft,
+    entries: Vec<Entry>,
     marked: Index,
     membership: Membership,
     applied: Index,
@@ -68,7 +70,7 @@ struct Facts {
 type Tree = BTreeMap<PathBuf, Option<Vec<u8>>>;
 
 /// Effects carried out in one life; a single member has elected itself and applied its log long before.
-const LIFE_STEPS: usize = 64;
+const LIFE_STEPS: usize = 256;
 
 /// Starts a member on what `input` describes.
 ///
@@ -224,9 +226,20 @@ fn trimmed(content: Option<&Vec<u8>>) -> &[u8] {
 }
 
 fn facts(booted: &Booted<MemoryDisk, MemoryBackend>) -> Facts {
+    let (mut raft, mut reader) = (booted.raft.clone(), EntryReader::new(booted.wal.disk().clone(), booted.wal.dir()));
+    let entry = |index| {
+        raft.log().entry(index).cloned().unwrap_or_else(|| {
+            let term = raft.log().term_at(index).expect("it is in the log");
+            let read = ready(reader.read(EntryRange { first: index, last: index, term }, u64::MAX));
+            read.expect("an evicted entry is in the WAL").remove(0)
+        })
+    };
+    let entries = (raft.log().base().index.0..raft.last().index.0).map(|before| Index(before + 1)).map(entry).collect();
+    raft.evict(0);
     Facts {
         metadata: booted.metadata,
-        raft: booted.raft.clone(),
+        raft,
+        entries,
         marked: booted.marked,
         membership: (*booted.store.membership()).clone(),
         applied: booted.store.applied().index,
@@ -245,7 +258,12 @@ pub fn live<D: Disk, B: Backend>(booted: Booted<D, B>) -> Result<(), Fault> {
     let mut harvest = ApplyReport::default();
     raft.start(&mut effects);
     let budget = ApplyBudget { commands: 16, keys: 64 };
+    let mut reader = EntryReader::new(wal.disk().clone(), wal.dir());
     for _ in 0..LIFE_STEPS {
+        if let Some(range) = raft.missing_for_apply() {
+            let entries = ready(reader.read(range, u64::MAX)).expect("an evicted entry is in the WAL");
+            raft.reload(entries, &mut effects);
+        }
         let mut writes = 0;
         for effect in std::mem::take(&mut effects) {
             match effect {
@@ -271,7 +289,7 @@ pub fn live<D: Disk, B: Backend>(booted: Booted<D, B>) -> Result<(), Fault> {
             }
         } else if raft.leader().is_none() && raft.term() < Term(u64::MAX / 4) {
             raft.step(Input::Expired(Timer::Election), &mut effects);
-        } else if effects.is_empty() {
+        } else if effects.is_empty() && raft.missing_for_apply().is_none() {
             break;
         }
     }

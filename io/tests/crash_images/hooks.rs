@@ -113,10 +113,10 @@ extern "C" fn ftruncate64(fd: c_int, size: off_t) -> c_int {
 }
 
 fn allocate(fd: c_int, mode: c_int, offset: off_t, length: off_t) -> c_int {
-    assert_eq!((mode, offset), (0, 0), "nobody asks for more than room from the start on");
+    assert_eq!(mode, 0, "the images model only allocation that extends a file");
     // SAFETY: numbers only.
     let result = unsafe { libc::syscall(libc::SYS_fallocate, fd, mode, offset, length) };
-    done(fd, result, |fd| recorder::on_allocate(fd, length.unsigned_abs()))
+    done(fd, result, |fd| recorder::on_allocate(fd, (offset + length).unsigned_abs()))
 }
 
 #[unsafe(no_mangle)]

@@ -134,7 +134,12 @@ impl World {
             leases: lease_rules(&config),
             gathered_rows_max: IndexLoader::ROWS_MAX,
         };
-        let booted = boot(&self.disk, &start, |_| std::future::ready(Ok(self.store.clone()))).await.unwrap();
+        // The store's file must exist at the next start, once the WAL has a snapshot record.
+        let open = |directory: std::path::PathBuf| async move {
+            detcd_io::disk::write_whole(&self.disk.memory, &directory, "data.mdb", b"store").await?;
+            Ok(self.store.clone())
+        };
+        let booted = boot(&self.disk, &start, open).await.unwrap();
         let alone = Peers::alone(booted.metadata.cluster, booted.metadata.member);
         let memory = MemoryBudget::new(config.limits.memory);
         let surroundings = Surroundings {

@@ -82,7 +82,7 @@ impl Small {
     /// `None` where this user may not mount.
     fn mount(at: &Path) -> Option<Self> {
         std::fs::create_dir_all(at).unwrap();
-        let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", "size=260m", "none"]).arg(at).output();
+        let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", "size=324m", "none"]).arg(at).output();
         mounted.is_ok_and(|output| output.status.success()).then(|| Self(at.to_owned()))
     }
 
@@ -123,7 +123,7 @@ async fn a_member_without_room_holds_nobody_up_and_catches_up_once_there_is_some
     load.progress(30).await;
     let ballast = small.fill();
     let mut written = 0;
-    let told = "no room for the store's next batch";
+    let told = "the reserve is used up";
     let began = Instant::now();
     while !cluster.nodes[full].home.log().contains(told) {
         assert!(began.elapsed() < PATIENCE, "{}", cluster.logs());
