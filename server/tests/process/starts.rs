@@ -79,9 +79,9 @@ async fn two_of_three_serve_without_the_third() {
     for node in &mut cluster.nodes[..2] {
         node.serves().await;
     }
-    for node in &cluster.nodes[..2] {
-        assert!(node.home.log().contains("shortening the first wait for a leader"), "{}", node.home.log());
-    }
+    // One of them may be elected before the other has noticed the quorum.
+    let mut logs = cluster.nodes[..2].iter().map(|node| node.home.log());
+    assert!(logs.any(|log| log.contains("shortening the first wait for a leader")), "{}", cluster.logs());
 }
 
 #[tokio::test]
