@@ -467,7 +467,14 @@ impl Inner {
         while agreed < last.index {
             agreed = agreed.next();
             let evicted = || Some(&self.digests.get(&LogPosition::new(agreed, log.term_at(agreed)?))?.1);
-            let entry = log.entry(agreed).or_else(evicted).ok_or("its log has a gap")?.clone();
+            // A deposed leader can write entries and overwrite them between two looks. If a crash takes the
+            // overwrite, they return evicted. Their payload is unknown, so the replay fails if one is ever committed.
+            let unseen = || {
+                let term = log.term_at(agreed)?;
+                let has_led = self.leaderships.iter().any(|each| each.term == term && each.member == raft.id());
+                has_led.then(|| Entry { term, index: agreed, kind: EntryKind::Normal, payload: bytes::Bytes::new() })
+            };
+            let entry = log.entry(agreed).or_else(evicted).cloned().or_else(unseen).ok_or("its log has a gap")?;
             digest = mix(digest, &entry);
             if self.digests.entry(entry.mark()).or_insert_with(|| (digest, entry.clone())).0 != digest {
                 return Err(format!("another log holds {} and something else there or before", entry.mark()));
