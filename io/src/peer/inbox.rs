@@ -1,6 +1,6 @@
 //! What has arrived and waits for the driver: bounded in messages and in bytes, so that members which say much wait at their sockets.
 //!
-//! While the Raft log has no room, appends and proposals are deferred in their order and keep their bytes, which slows
+//! While the Raft log is full, appends and proposals are deferred in their order and keep their bytes, which slows
 //! their connections down. Heartbeats, votes and acknowledgements pass them.
 
 use std::collections::VecDeque;
@@ -248,7 +248,7 @@ mod tests {
     async fn what_is_offered_without_room_is_lost() {
         let (inbox, mut arrivals) = inbox();
         assert!(inbox.offer(heartbeat(inbox.bytes_max / 2)));
-        assert!(!inbox.offer(heartbeat(inbox.bytes_max / 2)), "no room for its bytes");
+        assert!(!inbox.offer(heartbeat(inbox.bytes_max / 2)), "it exceeds the limit");
         assert!(arrivals.try_recv().is_some());
         assert!(inbox.offer(heartbeat(inbox.bytes_max + 1)), "alone");
         let unreachable = || Incoming::Unreachable { member: MemberId(2) };

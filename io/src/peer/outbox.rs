@@ -41,7 +41,7 @@ impl Outbox {
     /// Adds a message.
     ///
     /// # Errors
-    /// There is no room. The last message that is admitted may exceed the limit in bytes.
+    /// The queue is full. The last message that is admitted may exceed the limit in bytes.
     pub fn push(&self, message: Message) -> Result<(), Full> {
         // Raft says anything else again. A proposal that is lost keeps its client waiting for seconds.
         let is_proposal = matches!(message, Message::Propose { .. });

@@ -1,7 +1,7 @@
 //! The committer: sealed batches into the backend, log snapshots into `.snap` files, old log files out of the way, a leader's store into its place. One job at a time, in order; when there is none, the next bit
 //! of a defragmentation.
 //!
-//! It owns a thread in production because its jobs block. A batch that finds no room is kept and tried again, while purges and defragmentation, which free space, continue; any other failure ends the member.
+//! It owns a thread in production because its jobs block. A batch that finds no disk space is retried, while purges and defragmentation, which free space, continue; any other failure ends the member.
 
 use std::sync::Arc;
 use std::time::Duration;

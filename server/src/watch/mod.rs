@@ -346,7 +346,7 @@ impl<B: Backend> Fanout<B> {
             let created = self.watchers.create(stream, create, revision, compacted).map_err(WatchRefusal::Invalid)?;
             Ok((created, Box::new(registration)))
         });
-        // Before the answer: whoever has it may look at the metrics.
+        // Before the response, because its client may read the metrics next.
         self.tell();
         match created {
             Ok((created, registration)) => {
