@@ -5,7 +5,6 @@
 //! index on. Nothing is changed on the disk before the whole log was read without an error, and then only behind its last good frame.
 
 use std::collections::VecDeque;
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -18,7 +17,7 @@ use super::error::{DecodeError, DecodeErrorKind, WalError};
 use super::record::{FRAME_HEAD_BYTES, Kind, Record};
 use super::repair::{keep_copy, repair};
 use super::replayed::ReplayedEntries;
-use super::segment::{Name, Segment, names, select};
+use super::segment::{Name, Segment, is_zero_from, names, select};
 use super::{End, Options, Wal, parent};
 use crate::disk::{Access, Disk, File};
 use crate::fault::Fault;
@@ -384,28 +383,6 @@ async fn sources<F: File>(segments: &VecDeque<Segment<F>>) -> Result<VecDeque<So
         sources.push_back(Source::new(Arc::clone(&segment.file), segment.path.clone()).await?);
     }
     Ok(sources)
-}
-
-async fn is_zero_from<F: File>(file: &F, offset: u64) -> io::Result<bool> {
-    const ZEROS: &[u8] = &[0; 128 * 1024];
-    let mut chunk = vec![0; ZEROS.len()];
-    let mut place = offset;
-    // A preallocated tail was never written, and is not read either: it would only fill the system's memory with zeros.
-    while let Some(data) = file.data_from(place).await? {
-        place = data.start;
-        while place < data.end {
-            let most = usize::try_from(data.end - place).unwrap_or(usize::MAX).min(chunk.len());
-            let read = file.read_at(&mut chunk[..most], place).await?;
-            if read == 0 {
-                return Ok(true);
-            }
-            if chunk[..read] != ZEROS[..read] {
-                return Ok(false);
-            }
-            place += read as u64;
-        }
-    }
-    Ok(true)
 }
 
 /// The state of reading a log.
