@@ -153,9 +153,8 @@ async fn a_full_disk_takes_no_writes_until_there_is_room_and_a_start_says_so() {
 
     // Not even room for a name.
     let other = Home::new(directory.path());
-    let _ = fs::write(disk.path("filler"), vec![1; 200 << 20]);
     fs::remove_dir_all(disk.path("member")).unwrap();
-    let _ = fs::write(disk.path("more"), vec![1; 200 << 20]);
+    fs::write(&filler, vec![0; 365 << 20]).expect_err("the filler is larger than the disk");
     assert_eq!(run_by(&other, disk.command("env")).wait().code(), Some(1), "{}", home.log());
     let last = last_word(&home);
     assert!(last.contains("No space left on device") && last.contains("make room on this file system"), "{last}");
