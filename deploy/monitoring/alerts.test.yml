@@ -355,7 +355,7 @@ tests:
             exp_annotations:
               summary: a refuses writes because its disk is full.
               cause: The file system of its data directory or WAL directory has no space left.
-              next_step: Free space on that file system, or delete keys and run `detcdctl compaction`. No restart is needed.
+              next_step: Free space on that file system, or delete keys, then run `detcdctl compaction` and `detcdctl defrag`. No restart is needed.
       - {alertname: DetcdDiskFull, eval_time: 6m}
 
   - name: a team at its quota

@@ -149,7 +149,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses writes because its disk is full."
           cause: The file system of its data directory or WAL directory has no space left.
-          next_step: Free space on that file system, or delete keys and run `detcdctl compaction`. No restart is needed.
+          next_step: Free space on that file system, or delete keys, then run `detcdctl compaction` and `detcdctl defrag`. No restart is needed.
 
       - alert: DetcdCertificateEndsSoon
         expr: min by (job, instance, file) (etcd_network_tls_certificate_expiry_timestamp_seconds{job=~".*etcd.*"}) - time() < 14 * 86400

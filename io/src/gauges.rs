@@ -1,6 +1,6 @@
 //! Facts and counters of a running member, written by the driver and read by anybody at any time.
 
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use detcd_core::ids::{Index, MemberId, Term};
@@ -23,6 +23,7 @@ pub struct Gauges {
     applied_term: AtomicU64,
     leading: Leading,
     disk_space: AtomicU8,
+    is_stalled: AtomicBool,
     counted: DriverCounters,
 }
 
@@ -121,6 +122,10 @@ impl Gauges {
     pub fn is_reserve_exhausted(&self) -> bool {
         self.disk_space.load(Ordering::Relaxed) == DiskSpace::Exhausted as u8
     }
+    /// Whether the WAL or the store waits for disk space. Entries may still be accepted, and applied in memory.
+    pub fn waits_for_space(&self) -> bool {
+        self.is_stalled.load(Ordering::Relaxed)
+    }
     /// What is counted.
     pub const fn counted(&self) -> &DriverCounters {
         &self.counted
@@ -154,7 +159,8 @@ impl Gauges {
         self.applied.store(index.0, Ordering::Relaxed);
         self.applied_term.store(term.0, Ordering::Relaxed);
     }
-    pub(crate) fn tell_room(&self, space: DiskSpace) {
+    pub(crate) fn tell_room(&self, space: DiskSpace, is_stalled: bool) {
+        self.is_stalled.store(is_stalled, Ordering::Relaxed);
         self.disk_space.store(space as u8, Ordering::Relaxed);
     }
 }

@@ -7,6 +7,7 @@ use std::ffi::OsString;
 use std::fs;
 use std::io;
 use std::ops::Range;
+use std::ops::RangeInclusive;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
@@ -173,8 +174,9 @@ impl File for RealFile {
     }
 }
 
-/// Upper bound on the space that can be allocated on a file's file system, if that is known.
-pub(crate) fn free_bytes(file: &fs::File) -> Option<u64> {
+/// The space that can be allocated on a file's file system, if that is known. It is a range because root may use some,
+/// but not all, of the blocks that ext4 reserves.
+pub(crate) fn free_bytes(file: &fs::File) -> Option<RangeInclusive<u64>> {
     system::free_bytes(file)
 }
 
@@ -190,7 +192,7 @@ pub(crate) fn allocate(file: &fs::File, size_bytes: u64) -> io::Result<()> {
     }
     // A doomed attempt would take all free blocks for a moment, and make other writes fail.
     let missing = size_bytes.saturating_sub(before.len());
-    if CHECKED_BYTES_MIN <= missing && free_bytes(file).is_some_and(|free| free < missing) {
+    if CHECKED_BYTES_MIN <= missing && free_bytes(file).is_some_and(|free| *free.end() < missing) {
         return Err(nix::errno::Errno::ENOSPC.into());
     }
     match system::allocate(file, start..size_bytes) {
@@ -231,13 +233,14 @@ mod system {
         Unsupported,
     }
 
-    /// Upper bound on the space that can be allocated, if the file system reports one. Quotas are not included.
-    pub(super) fn free_bytes(file: &fs::File) -> Option<u64> {
+    /// Quotas are not included.
+    pub(super) fn free_bytes(file: &fs::File) -> Option<super::RangeInclusive<u64>> {
         let stat = nix::sys::statvfs::fstatvfs(file).ok().filter(|stat| 0 < stat.blocks())?;
         // The owner stands for the user of this process. Only root may use the blocks that ext4 reserves.
         let is_root = std::os::unix::fs::MetadataExt::uid(&file.metadata().ok()?) == 0;
         let blocks = if is_root { stat.blocks_free() } else { stat.blocks_available() };
-        u64::try_from(u128::from(blocks) * u128::from(stat.fragment_size())).ok()
+        let bytes = |blocks| u64::try_from(u128::from(blocks) * u128::from(stat.fragment_size())).ok();
+        Some(bytes(stat.blocks_available())?..=bytes(blocks)?)
     }
 
     pub(super) fn allocate(file: &fs::File, range: Range<u64>) -> io::Result<Answer> {
@@ -308,7 +311,7 @@ mod system {
         }
     }
 
-    pub(super) fn free_bytes(_: &fs::File) -> Option<u64> {
+    pub(super) fn free_bytes(_: &fs::File) -> Option<super::RangeInclusive<u64>> {
         None
     }
 

@@ -187,11 +187,16 @@ impl<B: Backend> Durability<B> {
             self.marking.due_from = self.marking.due_from.max(Some(marked.next()));
         }
         let hint = "free space on the file system of the data directory or WAL directory; no restart is needed";
+        let short = match (wal, store) {
+            (DiskSpace::Enough, _) => "store",
+            (_, DiskSpace::Enough) => "WAL",
+            _ => "WAL and store",
+        };
         match wal.max(store) {
             space if space == before => {}
             DiskSpace::Enough => tracing::info!("the disk has free space again; accepting writes"),
-            DiskSpace::None => tracing::error!(?wal, ?store, hint, "the disk is full; refusing writes that add data"),
-            DiskSpace::Exhausted => tracing::error!(?wal, ?store, hint, "the disk is full and the reserve is used up"),
+            DiskSpace::None => tracing::error!(short, hint, "the disk is full; refusing writes that add data"),
+            DiskSpace::Exhausted => tracing::error!(short, hint, "the disk is full and the reserve is used up"),
         }
     }
 
@@ -313,7 +318,8 @@ impl<B: Backend> Durability<B> {
         }
         if self.space.retry_at.is_some_and(|due| due <= now) {
             self.space.retry_at = Some(now + ROOM_PAUSE);
-            if !self.space.is_lent || self.space.wal == DiskSpace::Exhausted {
+            let has_priority = !self.space.is_lent && self.space.store != DiskSpace::Exhausted;
+            if has_priority || self.space.wal == DiskSpace::Exhausted {
                 // An empty batch makes the WAL writer retry. If its queue is full, the next attempt follows soon.
                 let _ = self.lines.log.try_send(wal::Batch::default());
             }

@@ -557,7 +557,7 @@ impl<B: Backend> Driver<B> {
 
     fn tell(&self) {
         self.handle.gauges().tell_raft(&self.raft);
-        self.handle.gauges().tell_room(self.durable.space());
+        self.handle.gauges().tell_room(self.durable.space(), self.durable.is_stalled());
     }
 }
 

@@ -32,6 +32,17 @@ pub struct Size {
     pub in_use: u64,
 }
 
+/// The part of the store's reserve that puts never use, so that deletes and compactions work on a full disk.
+pub const MINIMUM_RESERVE_BYTES: u64 = 16 << 20;
+
+impl Size {
+    /// Whether a defragmentation releases enough space for the new file's minimum reserve.
+    #[must_use]
+    pub const fn pays_for_reserve(self) -> bool {
+        self.in_use + MINIMUM_RESERVE_BYTES <= self.allocated
+    }
+}
+
 /// A part of one table, in key order.
 #[derive(Clone, Copy, Debug)]
 pub struct Slice<'a> {

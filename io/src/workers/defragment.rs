@@ -105,8 +105,9 @@ impl<B: Backend> Defragmenter<B> {
             Ok(CopyProgress::Equal) => {
                 let copy = under_way.copying.into_copy();
                 // Without a reserve the new file could not even be compacted.
+                let gets_reserve = store.size().await?.pays_for_reserve();
                 let cause = match copy.fill_minimum_reserve().await {
-                    Ok(has_reserve) => (!has_reserve).then(|| "no space left on device".to_owned()),
+                    Ok(has_reserve) => (!has_reserve && !gets_reserve).then(|| "no space left on device".to_owned()),
                     Err(fault) => Some(fault.to_string()),
                 };
                 if let Some(cause) = cause {

@@ -39,8 +39,8 @@ pub(super) fn add_store<B: Backend>(out: &mut Families, member: &ServerContext<B
     let gauges = member.driver().gauges();
     let help = "1 while the disk is full and writes that add data are refused, else 0.";
     out.gauge("etcd_disk_full", help, f64::from(u8::from(gauges.no_room())));
-    let help = "1 while the reserve for a full disk is used up and deletes are refused too, else 0.";
-    out.gauge("etcd_disk_reserve_exhausted", help, f64::from(u8::from(gauges.is_reserve_exhausted())));
+    let help = "1 while the reserve for a full disk is used up and the member waits for space, else 0.";
+    out.gauge("etcd_disk_reserve_exhausted", help, f64::from(u8::from(gauges.waits_for_space())));
     let store = member.store();
     let membership = store.membership();
     let mut series =

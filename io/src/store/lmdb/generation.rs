@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::ErrorKind;
+use std::ops::RangeInclusive;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use heed::types::Bytes as Raw;
 use heed::{Database, Env, EnvFlags, EnvOpenOptions, MdbError, PutFlags, RwTxn, WithoutTls};
 
-use super::super::backend::{RawRow, Size};
+use super::super::backend::{MINIMUM_RESERVE_BYTES, RawRow, Size};
 use super::super::batch::{Batch, Change, Row};
 use super::super::buckets::Bucket;
 use super::super::meta;
@@ -30,8 +31,8 @@ const RESERVE_BYTES: u64 = 4 << 20;
 const HEADROOM_BYTES_MIN: u64 = 64 << 20;
 /// Large stores keep this fraction of their size instead: a compaction step rewrites more branch pages there.
 const HEADROOM_DIVISOR: u64 = 32;
-/// The part of the headroom that a defragmentation leaves in place: another program may take what is released.
-const HEADROOM_BYTES_KEPT: u64 = 16 << 20;
+/// What a defragmentation leaves of the reserve if the copy fits no other way.
+const LAST_RESORT_BYTES: u64 = 1 << 20;
 /// Pages from a root to a leaf, at the most, and what changing them frees and takes besides.
 const PATH_PAGES: u64 = 8;
 /// Bytes of a row besides its key and value.
@@ -104,7 +105,10 @@ impl Generation {
         let others = Bucket::ALL.into_iter().filter(|bucket| *bucket != Bucket::Key);
         let pages =
             self.changed_pages(others, batch.tables.len()) + self.changed_pages([Bucket::Key], batch.dead.len());
-        self.reserve(pages * self.page_bytes + batch.rows.iter().map(|each| row(&each)).chain(values).sum::<u64>())
+        let row_bytes: u64 = batch.rows.iter().map(|each| row(&each)).chain(values).sum();
+        // A follower cannot refuse the leader's puts, but they must leave space for the delete and the compaction.
+        let has_puts = batch.rows.iter().any(|row| matches!(row.change, Change::Put(_)));
+        self.reserve(pages * self.page_bytes + row_bytes + if has_puts { MINIMUM_RESERVE_BYTES } else { 0 })
     }
 
     pub(super) fn reserve_for_rows(&self, rows: &[RawRow]) -> std::io::Result<()> {
@@ -156,6 +160,8 @@ impl Generation {
         match disk::allocate(&self.file, wanted).map_err(Fault::disk("grow", &path)) {
             Ok(()) => self.reserved.store(wanted, Ordering::Relaxed),
             Err(fault) if fault.is_no_room() => {
+                // Before the next WAL segment can take what a defragmentation has released.
+                self.fill_minimum_reserve()?;
                 // Free pages count, so that writes resume after a compaction. They may be too fragmented for a given
                 // batch, so half of the reserve must lie behind the last page.
                 let length = self.file.metadata().map_err(Fault::disk("stat", &path))?.len();
@@ -168,7 +174,7 @@ impl Generation {
     }
 
     pub(super) fn fill_minimum_reserve(&self) -> Result<bool, Fault> {
-        let allocated = disk::allocate(&self.file, self.used_bytes() + HEADROOM_BYTES_KEPT);
+        let allocated = disk::allocate(&self.file, self.used_bytes() + MINIMUM_RESERVE_BYTES);
         match allocated.map_err(Fault::disk("grow", &self.directory.join("data.mdb"))) {
             Err(fault) if fault.is_no_room() => Ok(false),
             allocated => allocated.map(|()| true),
@@ -176,15 +182,11 @@ impl Generation {
     }
 
     pub(super) fn release_reserve(&self) -> Result<bool, Fault> {
-        let (path, kept) = (self.directory.join("data.mdb"), self.used_bytes() + HEADROOM_BYTES_KEPT);
-        let releasable = self.file.metadata().map_err(Fault::disk("stat", &path))?.len().saturating_sub(kept);
-        // A copy has no free space within its pages, so it may be much smaller than what is in use here.
-        let in_use = self.size()?.in_use;
-        let (least, most) = (in_use / 4 + HEADROOM_BYTES_KEPT, in_use + HEADROOM_BYTES_KEPT + 2 * RESERVE_BYTES);
-        let helps = disk::free_bytes(&self.file).is_some_and(|free| free < most && least <= free + releasable);
-        if !helps || releasable == 0 {
-            return Ok(false);
-        }
+        let path = self.directory.join("data.mdb");
+        let length = self.file.metadata().map_err(Fault::disk("stat", &path))?.len();
+        let size = self.size()?;
+        let kept = disk::free_bytes(&self.file).and_then(|free| length_for_copy(size, length, &free));
+        let Some(kept) = kept else { return Ok(false) };
         self.reserved.store(0, Ordering::Relaxed);
         self.file.set_len(kept).map_err(Fault::disk("truncate", &path))?;
         Ok(true)
@@ -254,6 +256,20 @@ impl Generation {
         let allocated = (info.last_page_number as u64 + 1) * self.page_bytes;
         Ok(Size { allocated, in_use: pages * self.page_bytes })
     }
+}
+
+/// The length to which the store's file must be truncated for a copy to fit, or `None` if that does not help.
+///
+/// Another program may take what is released, so the minimum reserve stays unless the copy needs that, too.
+fn length_for_copy(size: Size, length: u64, free: &RangeInclusive<u64>) -> Option<u64> {
+    let own_reserve = if size.pays_for_reserve() { 0 } else { MINIMUM_RESERVE_BYTES };
+    // A copy has no free space within its pages, so it may be much smaller than what is in use here.
+    let (least, most) = (size.in_use / 4 + own_reserve, size.in_use + own_reserve + 2 * RESERVE_BYTES);
+    let released = |kept: u64| length.saturating_sub(kept);
+    let usual = size.allocated + MINIMUM_RESERVE_BYTES;
+    let is_last_resort = size.pays_for_reserve() && free.start() + released(usual) < most;
+    let kept = if is_last_resort { size.allocated + LAST_RESORT_BYTES } else { usual };
+    (*free.start() < most && kept < length && least <= free.end() + released(kept)).then_some(kept)
 }
 
 /// Rows in order fill their pages; one that comes out of order finds its place.

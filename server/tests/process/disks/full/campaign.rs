@@ -9,7 +9,7 @@ use detcd_io::entropy::Entropy;
 use nix::sys::signal::Signal;
 
 use super::workload::{Ledger, compact, put};
-use super::{LEFT_OUT, MEBIBYTE, Node, TIMEOUT};
+use super::{LEFT_OUT, MEBIBYTE, Node, TIMEOUT, start_cluster};
 
 const DISK_MEBIBYTES: u64 = 640;
 /// More than a follower can buffer in its reserves.
@@ -144,14 +144,7 @@ async fn run(members: usize, victims: &[Victim]) {
         assert!(fills.is_none(), "{LEFT_OUT}");
         return eprintln!("{LEFT_OUT}");
     };
-    let cluster = nodes.iter().map(|node| node.home.in_cluster()).collect::<Vec<_>>().join(",");
-    for node in &mut nodes {
-        node.home.place(&cluster, "new");
-        node.spawn();
-    }
-    for node in &mut nodes {
-        node.accepts_writes().await;
-    }
+    start_cluster(&mut nodes).await;
     let mut campaign = Campaign { nodes, ledger: Arc::default(), rng: Entropy::seeded(seed), seen: BTreeMap::new() };
     // Each of the two tests takes half.
     let rounds = fills.map_or(3, |fills| fills.div_ceil(2));

@@ -129,6 +129,17 @@ impl Node {
     }
 }
 
+async fn start_cluster(nodes: &mut [Node]) {
+    let cluster = nodes.iter().map(|node| node.home.in_cluster()).collect::<Vec<_>>().join(",");
+    for node in nodes.iter_mut() {
+        node.home.place(&cluster, "new");
+        node.spawn();
+    }
+    for node in nodes {
+        node.accepts_writes().await;
+    }
+}
+
 /// The store has free pages, so the WAL is the first to run out.
 #[tokio::test]
 async fn the_end_of_a_wal_segment_and_a_torn_tail_on_a_full_disk_do_not_stop_the_member() {
@@ -186,4 +197,43 @@ async fn a_store_that_fills_its_disk_is_emptied_by_delete_compaction_and_defragm
     MaintenanceClient::new(node.channel.clone()).defragment(pb::DefragmentRequest {}).await.unwrap();
     assert!(node.status().await.db_size < MEBIBYTE.cast_signed());
     node.accepts_writes().await;
+}
+
+/// Replication uses up the follower's reserve, and no other file can be removed.
+#[tokio::test]
+async fn a_follower_that_replicates_onto_its_reserve_recovers_by_compaction_and_defragmentation() {
+    let directory = tempfile::tempdir().unwrap();
+    let nodes = ["a", "b", "c"].map(|name| Node::new(directory.path(), name, 640));
+    let Some(mut nodes) = nodes.into_iter().collect::<Option<Vec<_>>>() else { return eprintln!("{LEFT_OUT}") };
+    start_cluster(&mut nodes).await;
+    let status = nodes[0].status().await;
+    let position = usize::from(status.leader == status.header.unwrap().member_id);
+    let (mut follower, mut other) = (nodes.remove(position), nodes.remove(0));
+    follower.disk.fill();
+    let mut number = 0;
+    while !follower.gauge_is_set("etcd_disk_reserve_exhausted") {
+        assert!(number < 90, "the store has stalled, and no metric shows it\n{}", follower.last_log());
+        number += 1;
+        other.eventually("put", async |node| node.kv().put(put(format!("k/{number}"), MEBIBYTE)).await).await;
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    // Space for the writes that are committed already, and no more.
+    while follower.gauge_is_set("etcd_disk_reserve_exhausted") {
+        follower.disk.free(MEBIBYTE);
+        tokio::time::sleep(Duration::from_millis(600)).await;
+    }
+    assert_eq!(follower.count(false).await, number);
+    follower.disk.fill();
+    follower.delete_and_compact().await;
+    follower.disk.fill();
+    let defragmented = MaintenanceClient::new(follower.channel.clone()).defragment(pb::DefragmentRequest {}).await;
+    assert!(defragmented.is_ok(), "{defragmented:?}\n{}", follower.last_log());
+    assert!(follower.status().await.db_size < MEBIBYTE.cast_signed());
+    // The old file's space is enough for the next delete, wherever the rest of it goes.
+    follower
+        .eventually("delete", async |node| {
+            node.kv().delete_range(pb::DeleteRangeRequest { key: "probe".into(), ..Default::default() }).await
+        })
+        .await;
+    compact(&follower.channel, true).await.unwrap();
 }
