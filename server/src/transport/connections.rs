@@ -10,6 +10,7 @@ use axum::body::Body;
 use axum::http::header::DATE;
 use axum::http::{HeaderValue, Request, Response, Version};
 use detcd_io::limits::BUSY_CONNECTION_STREAMS;
+use detcd_io::memory::MemoryBudget;
 use detcd_server::certificate::ClientCertificate;
 use detcd_server::config::Keepalive;
 use detcd_server::overload::BusyConnection;
@@ -24,6 +25,7 @@ use tower_service::Service as _;
 
 use crate::transport::connection_limit::{Listener, Place};
 use crate::transport::grpc::{GrpcServices, is_grpc};
+use crate::transport::http1_head::{HeadMeter, MeteredHeads};
 use crate::transport::sockets::Accepted;
 use crate::transport::streams::{ConnectionTask, Graceful, StartedStreams};
 use crate::transport::takeover::Takeover;
@@ -76,9 +78,16 @@ pub(crate) struct Answering {
     pub(crate) grpc: Option<Arc<GrpcServices>>,
     /// All others.
     pub(crate) http: Router,
+    /// Charged for incomplete HTTP/1 headers.
+    pub(crate) memory: MemoryBudget,
 }
 
 impl Answering {
+    #[cfg(test)]
+    pub(crate) fn http_only(http: Router) -> Self {
+        Self { grpc: None, http, memory: MemoryBudget::new(detcd_core::memory::Shares::default()) }
+    }
+
     fn call(&self, request: Request<Body>) -> impl Future<Output = Result<Response<Body>, Infallible>> + Send + use<> {
         match self.grpc.as_ref().filter(|_| is_grpc(&request)) {
             Some(grpc) => {
@@ -149,8 +158,12 @@ async fn one((accepted, _place): (Accepted, Place), answering: Answering, rules:
     };
     let takeover = Takeover::default();
     let (offered, counted) = (takeover.clone(), output.clone());
-    let service = service_fn(move |mut request: Request<Incoming>| {
-        if request.version() < Version::HTTP_2 {
+    let heads = Arc::<HeadMeter>::default();
+    let input = MeteredHeads::new(output.clone(), Arc::clone(&heads), answering.memory.clone());
+    let service = service_fn(move |request: Request<Incoming>| {
+        let is_http1 = request.version() < Version::HTTP_2;
+        let mut request = request.map(|body| if is_http1 { heads.on_request(body) } else { Body::new(body) });
+        if is_http1 {
             request.extensions_mut().insert(offered.clone());
         } else if BUSY_CONNECTION_STREAMS <= counted.add_stream() {
             request.extensions_mut().insert(BusyConnection);
@@ -162,9 +175,9 @@ async fn one((accepted, _place): (Accepted, Place), answering: Answering, rules:
         if let Some(certificate) = &certificate {
             request.extensions_mut().insert(certificate.clone());
         }
-        answering.call(request.map(Body::new))
+        answering.call(request)
     });
-    let connection = pin!(builder.serve_connection(TokioIo::new(output.clone()), service));
+    let connection = pin!(builder.serve_connection(TokioIo::new(tokio::io::join(input, output.clone())), service));
     if let Err(error) = ConnectionTask::new(connection, (begun, output.clone()), closing).await {
         tracing::debug!(%error, "a client's connection ended");
     } else if output.let_flush().await.is_ok()
@@ -219,7 +232,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (_close, closed) = watch::channel(false);
-        let answering = Answering { grpc: None, http: Router::new().route("/", any(async || "here")) };
+        let answering = Answering::http_only(Router::new().route("/", any(async || "here")));
         let time = Duration::from_secs(100);
         let keepalive = Keepalive { interval: time, timeout: time, client_interval: time };
         let rules = Rules { speaks: Speaks::Both, streams_max: u32::MAX, keepalive, certificates_name_users: false };
@@ -253,7 +266,7 @@ mod tests {
         let time = Duration::from_secs(100);
         let keepalive = Keepalive { interval: time, timeout: time, client_interval: time };
         let rules = Rules { speaks: Speaks::Both, streams_max: u32::MAX, keepalive, certificates_name_users: false };
-        tokio::spawn(serve(Listener::of(listener), Answering { grpc: None, http: Router::new() }, rules, closed));
+        tokio::spawn(serve(Listener::of(listener), Answering::http_only(Router::new()), rules, closed));
         let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
         frame(&mut bytes, SETTINGS, 0, 0, &[]);
         (0..4).for_each(|_| frame(&mut bytes, 6, 0, 0, &[7; 8]));
@@ -274,7 +287,7 @@ mod tests {
     #[tokio::test]
     async fn an_answer_that_is_not_of_grpc_has_a_date_by_http2_too() {
         let request = Request::builder().version(Version::HTTP_2).body(Body::empty()).unwrap();
-        let response = Answering { grpc: None, http: Router::new() }.call(request).await.unwrap();
+        let response = Answering::http_only(Router::new()).call(request).await.unwrap();
         assert!(httpdate::parse_http_date(response.headers()[DATE].to_str().unwrap()).is_ok());
     }
 }

@@ -215,7 +215,8 @@ pub(crate) fn serve_clients<B: Backend>(
                 http::client_router(member.clone(), metrics.clone(), paths, grpc.clone())
             }
         };
-        tasks.spawn(connections::serve(listener, Answering { grpc, http }, rules(speaks, config), closed.clone()));
+        let answering = Answering { grpc, http, memory: member.driver().memory().clone() };
+        tasks.spawn(connections::serve(listener, answering, rules(speaks, config), closed.clone()));
     }
     Serving { tasks }
 }
@@ -230,7 +231,8 @@ pub(crate) fn serve_monitors<B: Backend>(
 ) -> Serving {
     let mut tasks = JoinSet::new();
     for listener in listeners {
-        let answering = Answering { grpc: None, http: http::metrics_router(member.clone(), metrics.clone()) };
+        let http = http::metrics_router(member.clone(), metrics.clone());
+        let answering = Answering { grpc: None, http, memory: member.driver().memory().clone() };
         tasks.spawn(connections::serve(listener, answering, rules(Speaks::Http, config), closed.clone()));
     }
     Serving { tasks }

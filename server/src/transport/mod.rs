@@ -8,6 +8,7 @@ pub(crate) mod connections;
 pub(crate) mod deadline;
 pub(crate) mod dialer;
 pub(crate) mod grpc;
+mod http1_head;
 pub(crate) mod listeners;
 pub(crate) mod local;
 mod pings;

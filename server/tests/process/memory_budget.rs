@@ -2,6 +2,9 @@
 //!
 //! `make memory-drill` plays the same at full size, beside etcd.
 
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+
 use bytes::Bytes;
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::etcdserverpb::kv_client::KvClient;
@@ -194,4 +197,28 @@ async fn watchers_beyond_their_share_are_refused_and_writes_go_on() {
     watcher.put("a", "1").await;
     drop(watcher);
     home.counts("etcd_server_memory_used_bytes{consumer=\"watchers\"} 0\n").await;
+}
+
+#[tokio::test]
+async fn incomplete_http_headers_are_charged_and_refused_beyond_the_share() {
+    let directory = tempfile::tempdir().unwrap();
+    let (home, member, mut client) = start(&directory).await;
+    let before = peak_bytes(&member);
+    let head = format!("GET /version HTTP/1.1\r\nCookie: {}", "c".repeat(300_000));
+    let sockets: Vec<_> = (0..300)
+        .map(|_| {
+            let mut socket = TcpStream::connect(("127.0.0.1", home.client_port)).unwrap();
+            // A refused connection is reset.
+            let _ = socket.write_all(head.as_bytes());
+            socket
+        })
+        .collect();
+    fill(&mut client, "k", 1, 1).await;
+    let complete = |mut socket: &TcpStream| {
+        let mut status = [0; 12];
+        socket.write_all(b"\r\n\r\n").and_then(|()| socket.read_exact(&mut status)).is_ok() && status.ends_with(b"200")
+    };
+    let served = sockets.iter().filter(|socket| complete(socket)).count();
+    assert!((1..100).contains(&served), "{served} were served");
+    assert!(peak_bytes(&member) < before + 48 * MIB, "{before} bytes, then {}", peak_bytes(&member));
 }

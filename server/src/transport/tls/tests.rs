@@ -423,7 +423,7 @@ async fn requests_say_which_user_the_certificate_names_only_if_it_stands_for_one
     let named = async |certificate: Option<Extension<ClientCertificate>>| {
         certificate.map_or_else(|| "nobody".to_owned(), |Extension(certificate)| certificate.common_name.to_string())
     };
-    let answering = Answering { grpc: None, http: Router::new().route("/", get(named)) };
+    let answering = Answering::http_only(Router::new().route("/", get(named)));
     let time = Duration::from_secs(100);
     let keepalive = Keepalive { interval: time, timeout: time, client_interval: time };
     for (certificates_name_users, expected) in [(true, "anna"), (false, "nobody")] {
