@@ -4,6 +4,11 @@
 #[must_use]
 pub fn parse(text: &str) -> Option<u64> {
     let text = text.to_ascii_lowercase().replace([' ', '_'], "");
+    // Helm renders large integers as floats, such as 1.073741824e+09.
+    if text.contains("e+") {
+        let amount = text.parse::<f64>().ok()?;
+        return (amount.fract() == 0.0 && (0.0..u64::MAX as f64).contains(&amount)).then_some(amount as u64);
+    }
     let (digits, unit) =
         text.split_at(text.find(|letter: char| !letter.is_ascii_digit() && letter != '.').unwrap_or(text.len()));
     let unit = unit.trim_end_matches('b');

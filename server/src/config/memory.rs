@@ -98,6 +98,7 @@ mod tests {
     fn the_flag_wins_and_a_bad_value_names_the_flag() {
         assert_eq!(budget("256MiB", &[MEMINFO]), Ok(256));
         assert_eq!(budget("16Gi", &[MEMINFO]), Ok(16_384));
+        assert_eq!(budget("1.073741824e+09", &[MEMINFO]), Ok(1024));
         for wrong in ["256", "-1", "much"] {
             assert!(budget(wrong, &[]).unwrap_err().contains("MemoryBudget"), "{wrong}");
         }
