@@ -8,11 +8,11 @@ directory=$(realpath "$3")
 shift 3
 cd "$(dirname "$0")"
 clients=("$@")
-[ ${#clients[@]} -gt 0 ] || clients=(python gateway node browser java rust)
+[ ${#clients[@]} -gt 0 ] || clients=(go-3.4 go-3.5.0 grpcio python gateway node browser java rust)
 
 port=${PORT:-23790}
 rm -rf "$directory/data"
-export CA="$directory/ca.pem" HOST=localhost PORT=$port
+export CA="$directory/ca.pem" HOST=localhost PORT=$port PLAINTEXT_PORT=$((port + 2)) SOCKET="$directory/detcd.sock"
 
 # One key each, signed by an authority of this run: for the server, for a client without a name, and for carol.
 certificates() {
@@ -29,7 +29,8 @@ certificates() {
 }
 
 serve() {
-    "$detcd" --data-dir "$directory/data" --listen-client-urls "https://127.0.0.1:$port" --advertise-client-urls "https://127.0.0.1:$port" \
+    "$detcd" --data-dir "$directory/data" --listen-client-urls "https://127.0.0.1:$port,http://127.0.0.1:$PLAINTEXT_PORT,unix://$SOCKET" \
+        --advertise-client-urls "https://127.0.0.1:$port" \
         --listen-peer-urls "http://127.0.0.1:$((port + 1))" --initial-advertise-peer-urls "http://127.0.0.1:$((port + 1))" \
         --initial-cluster "default=http://127.0.0.1:$((port + 1))" \
         --cert-file "$directory/server.pem" --key-file "$directory/server.key" --trusted-ca-file "$CA" --client-cert-auth 2>"$directory/detcd.log" &
@@ -58,6 +59,19 @@ users() {
 }
 
 # What a client needs, by the ordinary means of its language; the exact versions are in its folder.
+# go_ready FOLDER IMPORT_PATH: both versions build the same source.
+go_ready() {
+    mkdir -p "$directory/$1"
+    sed "s|go.etcd.io/etcd/client/v3|$2|" go/main.go >"$directory/$1/main.go"
+    cp "go/$1.mod" "$directory/$1/go.mod"
+    (cd "$directory/$1" && go build -mod=mod -o client .)
+}
+go-3.4_ready() { go_ready go-3.4 go.etcd.io/etcd/clientv3; }
+go-3.4_run() { timeout 60 "$directory/go-3.4/client"; }
+go-3.5.0_ready() { go_ready go-3.5.0 go.etcd.io/etcd/client/v3; }
+go-3.5.0_run() { timeout 60 "$directory/go-3.5.0/client"; }
+grpcio_ready() { python_ready; }
+grpcio_run() { timeout 60 "$directory/python/bin/python" grpcio/client.py; }
 python_ready() {
     [ -x "$directory/python/bin/python" ] || python3 -m venv "$directory/python"
     "$directory/python/bin/pip" install --quiet --disable-pip-version-check -r python/requirements.txt

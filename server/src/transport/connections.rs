@@ -23,6 +23,7 @@ use hyper_util::server::conn::auto;
 use tokio::sync::watch;
 use tower_service::Service as _;
 
+use crate::transport::authority::AnyAuthority;
 use crate::transport::connection_limit::{Listener, Place};
 use crate::transport::grpc::{GrpcServices, is_grpc};
 use crate::transport::http1_head::{HeadMeter, MeteredHeads};
@@ -177,7 +178,9 @@ async fn one((accepted, _place): (Accepted, Place), answering: Answering, rules:
         }
         answering.call(request)
     });
-    let connection = pin!(builder.serve_connection(TokioIo::new(tokio::io::join(input, output.clone())), service));
+    let connection = pin!(
+        builder.serve_connection(TokioIo::new(tokio::io::join(AnyAuthority::new(input), output.clone())), service)
+    );
     if let Err(error) = ConnectionTask::new(connection, (begun, output.clone()), closing).await {
         tracing::debug!(%error, "a client's connection ended");
     } else if output.let_flush().await.is_ok()

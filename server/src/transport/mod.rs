@@ -1,5 +1,6 @@
 //! Sockets and what is on them. Only [`sockets`] knows what a connection is made of.
 
+mod authority;
 pub(crate) mod channel;
 pub(crate) mod chunked_body;
 pub(crate) mod compression;

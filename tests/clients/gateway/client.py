@@ -41,6 +41,10 @@ def use(client: etcd3gw.Etcd3Client) -> None:
     events, cancel = client.watch(key)
     client.put(key, "two")
     expect("watch", next(events)["kv"]["value"], b"two")
+    # The client parses each HTTP chunk as one message.
+    client.put(key, "v" * 200_000)
+    expect("watch of a large value", len(next(events)["kv"]["value"]), 200_000)
+    client.put(key, "two")
     cancel()
 
     lease = client.lease(60)
