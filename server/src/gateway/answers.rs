@@ -1,6 +1,8 @@
 //! The body of an answer: messages of gRPC from the service, JSON for the client, written as the client takes it.
 //!
 //! Bounds: of a message there is in memory what the service gives at once, and a part of it as JSON.
+//! A message of a stream is gathered whole if the memory budget allows: etcd sends each as one HTTP chunk, and clients
+//! such as etcd3gw parse chunk by chunk.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -8,6 +10,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
+use detcd_io::memory::{Charge, Consumer, MemoryBudget, Priority};
 use detcd_proto::schema::Method;
 use detcd_server::json::from_proto::{JsonWriter, Malformed};
 use http_body::{Frame, SizeHint};
@@ -34,11 +37,26 @@ pub(super) struct Answers {
     first: Option<Bytes>,
     has_ended: bool,
     patience: Option<Pin<Box<Sleep>>>,
+    memory: MemoryBudget,
+    /// The start of a streamed message.
+    gathered: Option<Gathered>,
+}
+
+/// JSON that stays charged until it is sent.
+struct Gathered {
+    json: Vec<u8>,
+    charge: Charge,
+}
+
+impl AsRef<[u8]> for Gathered {
+    fn as_ref(&self) -> &[u8] {
+        &self.json
+    }
 }
 
 impl Answers {
     /// The answers in `body`, for a client that waits so long for the last of them.
-    pub(super) fn new(method: &'static Method, body: Body, patience: Option<Duration>) -> Self {
+    pub(super) fn new(method: &'static Method, body: Body, patience: Option<Duration>, memory: MemoryBudget) -> Self {
         Self {
             body,
             method,
@@ -48,6 +66,8 @@ impl Answers {
             first: None,
             has_ended: false,
             patience: patience.map(|patience| Box::pin(tokio::time::sleep(patience))),
+            memory,
+            gathered: None,
         }
     }
 
@@ -72,9 +92,9 @@ impl Answers {
     fn poll_part(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         loop {
             if !self.waiting.is_empty() {
-                match self.translate() {
+                match self.translate().map(|part| self.gather(part)) {
                     Ok(part) if part.is_empty() => continue,
-                    Ok(part) => return Poll::Ready(Some(Ok(part.into()))),
+                    Ok(part) => return Poll::Ready(Some(Ok(part))),
                     Err(malformed) => return self.end(Some(Status::internal(malformed.to_string()))),
                 }
             }
@@ -99,6 +119,24 @@ impl Answers {
                 }
             }
         }
+    }
+
+    /// What can be sent after `part`: nothing in the middle of a streamed message, unless that exceeds the budget.
+    fn gather(&mut self, part: Vec<u8>) -> Bytes {
+        let is_complete = self.writer.is_none();
+        if !self.method.gives_stream || is_complete && self.gathered.is_none() {
+            return part.into();
+        }
+        let open = || Gathered { json: Vec::new(), charge: self.memory.open(Consumer::WatchEvents) };
+        let mut gathered = self.gathered.take().unwrap_or_else(open);
+        // The buffer doubles when it grows.
+        let fits = gathered.charge.try_grow(2 * part.len(), Priority::Low);
+        gathered.json.extend(part);
+        if fits && !is_complete {
+            self.gathered = Some(gathered);
+            return Bytes::new();
+        }
+        Bytes::from_owner(gathered)
     }
 
     fn end(&mut self, status: Option<Status>) -> Poll<Option<Result<Bytes, Status>>> {
@@ -131,6 +169,7 @@ impl Answers {
                 self.writer = None;
                 if self.method.gives_stream {
                     out.extend_from_slice(b"}\n");
+                    break;
                 }
             }
         }
@@ -169,8 +208,8 @@ impl HttpBody for Answers {
 #[cfg(test)]
 mod tests {
     use axum::http::{HeaderMap, HeaderValue};
-    use detcd_proto::etcdserverpb::{LeaseKeepAliveResponse, RangeResponse};
-    use detcd_proto::mvccpb::KeyValue;
+    use detcd_proto::etcdserverpb::{LeaseKeepAliveResponse, RangeResponse, WatchResponse};
+    use detcd_proto::mvccpb::{Event, KeyValue};
     use detcd_proto::schema::METHODS;
     use http_body_util::{BodyExt as _, StreamBody};
     use prost::Message;
@@ -187,7 +226,7 @@ mod tests {
         let pieces = bytes.chunks(size).map(|piece| Frame::data(Bytes::copy_from_slice(piece)));
         let trailers = HeaderMap::from_iter([(Status::GRPC_STATUS, HeaderValue::from_static(code))]);
         let frames: Vec<_> = pieces.chain([Frame::trailers(trailers)]).map(Ok::<_, Status>).collect();
-        Answers::new(method, Body::new(StreamBody::new(tokio_stream::iter(frames))), None)
+        Answers::new(method, Body::new(StreamBody::new(tokio_stream::iter(frames))), None, MemoryBudget::default())
     }
 
     async fn text(answers: Answers) -> String {
@@ -237,11 +276,38 @@ mod tests {
         assert!(nothing.is_empty() && nothing.is_end_stream());
     }
 
+    #[tokio::test]
+    async fn each_message_of_a_stream_is_one_chunk_unless_it_exceeds_the_budget() {
+        let response = |bytes| {
+            let kv = Some(KeyValue { value: vec![b'v'; bytes].into(), ..KeyValue::default() });
+            framed(&WatchResponse { events: vec![Event { kv, ..Event::default() }], ..WatchResponse::default() })
+        };
+        let bytes = [response(1), response(1), response(1 << 20), response(49_200)].concat();
+        let chunks = async |mut answer: Answers| {
+            let mut chunks = Vec::new();
+            while let Some(frame) = answer.frame().await {
+                chunks.push(frame.unwrap().into_data().unwrap().to_vec());
+            }
+            chunks
+        };
+        let whole = chunks(answers("/Watch", &bytes, 32 << 10, "0")).await;
+        assert_eq!(whole.len(), 4);
+        assert!(whole.iter().all(|chunk| serde_json::from_slice::<serde_json::Value>(chunk).is_ok()));
+
+        let answer = answers("/Watch", &bytes, 32 << 10, "0");
+        let _all = answer.memory.try_charge(Consumer::WatchEvents, usize::MAX).unwrap();
+        let split = chunks(answer).await;
+        assert!(split.iter().all(|chunk| chunk.len() <= PART_BYTES * 3 / 2) && split.concat() == whole.concat());
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_client_waits_only_as_long_as_it_said() {
         let method = METHODS.iter().find(|known| known.path.ends_with("/Watch")).unwrap();
         let silent = Body::new(StreamBody::new(tokio_stream::pending::<Result<Frame<Bytes>, Status>>()));
-        let status = Answers::new(method, silent, Some(Duration::from_secs(5))).begin().await.unwrap_err();
+        let status = Answers::new(method, silent, Some(Duration::from_secs(5)), MemoryBudget::default())
+            .begin()
+            .await
+            .unwrap_err();
         assert_eq!((status.code(), status.message()), (Code::DeadlineExceeded, "context deadline exceeded"));
     }
 }

@@ -91,7 +91,7 @@ impl Gateway {
             request.extensions_mut().insert(*busy);
         }
         let (head, body) = self.services.answer(request).await.into_parts();
-        let mut answers = Answers::new(method, body, patience);
+        let mut answers = Answers::new(method, body, patience, self.services.memory().clone());
         let begun = match Status::from_header_map(&head.headers) {
             Some(status) if status.code() != Code::Ok => Err(status),
             _ => answers.begin().await,
