@@ -14,6 +14,7 @@ pub mod logging;
 mod memory;
 pub mod read;
 pub mod refused;
+mod strict;
 pub mod tls;
 mod tokens;
 pub mod validate;
@@ -73,6 +74,8 @@ pub struct Config {
 pub struct Data {
     /// The data directory and the log's.
     pub places: MemberPaths,
+    /// Whether a graceful shutdown leaves a database that etcd opens in place.
+    pub exports_on_stop: bool,
     /// Committed entries between two snapshot files.
     pub snapshot_entries: u64,
     /// Entries kept in memory for slow members.

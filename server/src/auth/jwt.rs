@@ -9,13 +9,17 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
 use detcd_core::auth::AuthInfo;
+use p256::pkcs8::spki::SubjectPublicKeyInfoRef;
 use ring::hmac;
 use ring::rand::SystemRandom;
 use ring::signature::{self as signatures, Ed25519KeyPair, KeyPair as _, RsaEncoding, RsaKeyPair, RsaParameters};
 use rustls_pki_types::pem::PemObject as _;
-use rustls_pki_types::{PrivateKeyDer, SubjectPublicKeyInfoDer};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
+use x509_parser::pem::Pem;
+
+use crate::tls::files::parsed;
 
 /// Why there are no keys.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
@@ -33,7 +37,7 @@ pub enum KeyError {
     #[error("auth: priv-key holds no private key for this sign-method (PEM, not encrypted; RSA from 2048 bits on)")]
     Private,
     /// The same of `pub-key`.
-    #[error("auth: pub-key holds no public key for this sign-method (PEM, BEGIN PUBLIC KEY)")]
+    #[error("auth: pub-key holds no public key for this sign-method (PEM: a public key or a certificate)")]
     Public,
 }
 
@@ -175,8 +179,18 @@ fn public_key(pem: &[u8]) -> Result<Option<Vec<u8>>, KeyError> {
     if pem.is_empty() {
         return Ok(None);
     }
-    let key = SubjectPublicKeyInfoDer::from_pem_slice(pem).map_err(|_| KeyError::Public)?;
-    let info = p256::pkcs8::spki::SubjectPublicKeyInfoRef::try_from(key.as_ref()).map_err(|_| KeyError::Public)?;
+    let key_info = match (SubjectPublicKeyInfoDer::from_pem_slice(pem), CertificateDer::from_pem_slice(pem)) {
+        (Ok(key_info), _) => key_info.to_vec(),
+        (_, Ok(certificate)) => parsed(&certificate).ok_or(KeyError::Public)?.public_key().raw.to_vec(),
+        (Err(_), Err(_)) => {
+            let mut blocks = Pem::iter_from_buffer(pem).map_while(Result::ok);
+            let pkcs1 = blocks.find(|block| block.label == "RSA PUBLIC KEY").ok_or(KeyError::Public)?;
+            // Some tools put a SubjectPublicKeyInfo under this label, and Go accepts that.
+            let wrapped = SubjectPublicKeyInfoRef::try_from(pkcs1.contents.as_slice());
+            return Ok(Some(wrapped.map_or(&pkcs1.contents[..], |info| info.subject_public_key.raw_bytes()).to_vec()));
+        }
+    };
+    let info = SubjectPublicKeyInfoRef::try_from(key_info.as_slice()).map_err(|_| KeyError::Public)?;
     Ok(Some(info.subject_public_key.raw_bytes().to_vec()))
 }
 
@@ -326,6 +340,18 @@ mod tests {
                 let foreign = line.expect("etcd knows the method");
                 assert!(reader.read(foreign, NOW).is_some_and(|info| info.username == root.username), "{method}");
             }
+        }
+    }
+
+    #[test]
+    fn the_public_key_may_be_a_certificate_or_pkcs1() {
+        for (method, public, private) in [
+            ("RS256", "rsa-certificate", "rsa"),
+            ("RS256", "rsa-public-pkcs1", "rsa"),
+            ("ES256", "p256-certificate", "p256"),
+        ] {
+            let token = jwt(method, &file(public), &file(private)).expect(public).sign(&info(), NOW).unwrap();
+            assert_eq!(jwt(method, &file(public), b"").expect(public).read(&token, NOW), Some(info()));
         }
     }
 

@@ -1,6 +1,6 @@
 //! From checked values to the configuration, and the last word on what is not offered.
 //!
-//! Invariant: whatever a flag asks for is either in the [`Config`] or refused by name. Nothing is taken and then forgotten.
+//! Invariant: whatever a flag asks for is in the [`Config`], or is named in a warning or an error. Nothing is taken and then forgotten.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,6 +18,7 @@ use detcd_io::store::overlay::OverlayMax;
 use detcd_io::workers::apply::ApplyBudget;
 use detcd_io::workers::compact::CompactionPace;
 
+use super::strict::tolerate;
 use super::validate::{DEFAULT_CLUSTER, Invalid, retention};
 use super::{
     Browsers, Config, Data, Keepalive, Limits, PeerTimeouts, Raft, Refused, Sockets, Store, Urls, Warnings, Watch,
@@ -40,8 +41,8 @@ pub fn build(
 ) -> Result<Config, Refused> {
     warn_of_no_effect(settings, lines);
     if REQUEST_BYTES_MAX < settings.unsigned("max-request-bytes") {
-        let reason = "members take messages of at most 64 MiB from each other, so it may be 66 MB at most";
-        return Err(Refused::Never { flag: "max-request-bytes", reason });
+        let effect = "larger requests are refused, because members accept messages of at most 64 MiB from each other";
+        tolerate(settings, format!("--max-request-bytes exceeds {REQUEST_BYTES_MAX}"), effect, lines)?;
     }
     let logging = logging::build(settings, lines)?;
     let listen_peer = settings.urls("listen-peer-urls").to_vec();
@@ -79,7 +80,7 @@ pub fn build(
         limits: Limits {
             strict_reconfig: settings.switch("strict-reconfig-check"),
             txn_ops_max: settings.unsigned("max-txn-ops"),
-            request_bytes_max: settings.unsigned("max-request-bytes"),
+            request_bytes_max: settings.unsigned("max-request-bytes").min(REQUEST_BYTES_MAX),
             streams_max: u32::try_from(settings.unsigned("max-concurrent-streams")).unwrap_or(u32::MAX),
             quota_bytes: match settings.signed("quota-backend-bytes") {
                 0 => QUOTA_BYTES,
@@ -98,7 +99,7 @@ pub fn build(
         logging,
         warnings: warnings(settings),
         auth: tokens::build(settings, open, lines)?,
-        features: features::build(settings)?,
+        features: features::build(settings, lines)?,
     })
 }
 
@@ -152,6 +153,7 @@ fn data(settings: &Settings, lines: &mut Vec<Line>) -> Data {
     });
     Data {
         places: MemberPaths::new(data_dir, settings.path("wal-dir")),
+        exports_on_stop: false,
         snapshot_entries: settings.unsigned("snapshot-count"),
         catch_up_entries: match settings.unsigned("snapshot-catchup-entries") {
             0 => limits::CATCH_UP_ENTRIES,
@@ -215,8 +217,8 @@ fn warnings(settings: &Settings) -> Warnings {
 }
 
 fn store(settings: &Settings, memory: &Shares) -> Result<Store, Refused> {
-    let interval = settings.nanos("backend-batch-interval").unsigned_abs();
-    let limit = settings.signed("backend-batch-limit").unsigned_abs();
+    let interval = settings.nanos("backend-batch-interval").max(0).unsigned_abs();
+    let limit = settings.signed("backend-batch-limit").max(0).unsigned_abs();
     Ok(Store {
         batch_interval: if interval == 0 { Duration::from_millis(100) } else { Duration::from_nanos(interval) },
         batch_ops_max: if limit == 0 { 10_000 } else { limit },

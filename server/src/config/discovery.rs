@@ -7,6 +7,7 @@ use std::time::Duration;
 use detcd_io::boot::url::Url;
 
 use super::build::{duration, endpoint};
+use super::strict::tolerate;
 use super::tls::KeyFiles;
 use super::validate::{DEFAULT_CLUSTER, Invalid};
 use crate::flags::settings::Settings;
@@ -86,10 +87,10 @@ pub(super) fn build(settings: &Settings, lines: &mut Vec<Line>) -> Result<Option
         }
         lines.push(Line::new(Severity::Warn, "--discovery-srv-name has no effect without --discovery-srv"));
     }
-    has_service.then(|| Ok(Discovery::Service(Box::new(service(settings)?)))).transpose()
+    has_service.then(|| Ok(Discovery::Service(Box::new(service(settings, lines)?)))).transpose()
 }
 
-fn service(settings: &Settings) -> Result<Service, Invalid> {
+fn service(settings: &Settings, lines: &mut Vec<Line>) -> Result<Service, Invalid> {
     let given = |flag| Some(settings.text(flag)).filter(|text| !text.is_empty());
     let time = |flag| Some(duration(settings, flag)).filter(|time| !time.is_zero());
     let identity = match (settings.path("discovery-cert"), settings.path("discovery-key")) {
@@ -100,7 +101,10 @@ fn service(settings: &Settings) -> Result<Service, Invalid> {
     let login = match (given("discovery-user"), given("discovery-password")) {
         (Some(name), Some(password)) => Some((name, password)),
         (None, None) => None,
-        _ => return Err(Invalid::DiscoveryLogin),
+        _ => {
+            let problem = "only one of --discovery-user and --discovery-password is set".to_owned();
+            tolerate(settings, problem, "the member does not log in", lines).map(|()| None)?
+        }
     };
     let trusted = settings.path("discovery-cacert");
     let skips_verification = settings.switch("discovery-insecure-skip-tls-verify");

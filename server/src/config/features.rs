@@ -1,6 +1,6 @@
 //! What feature gates, and the flags that belong to them, come to.
 //!
-//! Invariant: a gate does what it does in etcd, or is refused by name with the reason.
+//! Invariant: a gate does what it does in etcd, or a warning says why it has no effect.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,6 +10,7 @@ use detcd_io::boot::url::Url;
 
 use super::Refused;
 use super::build::endpoint;
+use super::strict::tolerate;
 use super::validate::Invalid;
 use crate::flags::gates;
 use crate::flags::settings::Settings;
@@ -50,7 +51,7 @@ pub struct Tracing {
     pub per_million: u64,
 }
 
-/// Gates that cannot be off, and why.
+/// Gates that cannot be switched off, and why.
 const ALWAYS_ON: &[(&str, &str)] = &[
     ("FastLeaseKeepAlive", "a renewal waits for the log only where its lease is not known yet"),
     ("TxnModeWriteWithSharedBuffer", "no transaction copies a buffer for its reads"),
@@ -59,11 +60,11 @@ const ALWAYS_ON: &[(&str, &str)] = &[
 /// Takes what was said of gates.
 ///
 /// # Errors
-/// A gate that is not offered in this position; a time below zero.
-pub(super) fn build(settings: &Settings) -> Result<Features, Refused> {
+/// A time below zero, or a gate without effect with `--strict`.
+pub(super) fn build(settings: &Settings, lines: &mut Vec<Line>) -> Result<Features, Refused> {
     let gates = gates::resolve(settings.gates());
-    if let Some(&(gate, reason)) = ALWAYS_ON.iter().find(|(gate, _)| !gates[gate]) {
-        return Err(Refused::AlwaysOn { gate, reason });
+    for (gate, reason) in ALWAYS_ON.iter().filter(|(gate, _)| !gates[gate]) {
+        tolerate(settings, format!("--feature-gates={gate}=false has no effect"), reason, lines)?;
     }
     let time = |flag: &'static str| {
         let nanos = settings.nanos(flag);

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use detcd_io::boot::url::escape_non_utf8;
 
-use super::validate::{Origin, validate};
+use super::validate::{Invalid, Origin, validate};
 use super::{Outcome, Refused, Request, build};
 use crate::flags::command_line::{self, Invocation};
 use crate::flags::file::FileFault;
@@ -62,9 +62,20 @@ fn request(
     };
     validate(&settings, origin, lines)?;
     deprecations(&settings, lines);
-    let config = build::build(&settings, open, lines)?;
+    let mut config = build::build(&settings, open, lines)?;
+    config.data.exports_on_stop = exports_on_stop(variables)?;
     *redacted = settings.redacted();
     Ok(Request::Start(Box::new(config)))
+}
+
+/// A variable without etcd's prefix and not a flag, so that etcd starts with the same command line and environment.
+fn exports_on_stop(variables: &[(String, OsString)]) -> Result<bool, Invalid> {
+    let Some((_, value)) = variables.iter().find(|(name, _)| name == "DETCD_EXPORT_ON_STOP") else { return Ok(false) };
+    match value.to_string_lossy().trim().to_ascii_lowercase().as_str() {
+        "1" | "t" | "true" | "yes" | "on" => Ok(true),
+        "" | "0" | "f" | "false" | "no" | "off" => Ok(false),
+        other => Err(Invalid::ExportOnStop(other.to_owned())),
+    }
 }
 
 fn from_file(

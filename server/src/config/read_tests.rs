@@ -162,8 +162,6 @@ fn command_lines_are_refused_in_etcds_words() {
         ("--auth-token=jwt,sign-method=HS256,ttl=x", "1: auth: invalid auth options"),
         ("--auth-token=jwt,sign-method=RS256", "1: auth: missing key data"),
         ("--auth-token=jwt", "1: auth: invalid auth options"),
-        // The only rows that are not etcd's: it takes both, then spins, or commits after every change.
-        ("--backend-batch-interval=-1s", "1: --backend-batch-interval must not be negative (set to -1s)"),
         ("--cipher-suites=TLS_A", "1: unexpected TLS cipher suite \"TLS_A\""),
         (
             "--cipher-suites=TLS_ECDHE_RSA_WITH_RC4_128_SHA --tls-max-version=TLS1.2",
@@ -185,7 +183,6 @@ fn command_lines_are_refused_in_etcds_words() {
             "--auto-tls --client-cert-auth",
             "1: --client-cert-auth cannot be kept with --auto-tls: certificates that members make for themselves prove nothing. Give certificates of an authority, or leave --client-cert-auth out",
         ),
-        ("--backend-batch-limit=-1", "1: --backend-batch-limit must not be negative (set to -1)"),
         ("--config-file=gone", "1: open gone: no such file or directory"),
     ];
     for (words, expected) in rows {
@@ -194,24 +191,39 @@ fn command_lines_are_refused_in_etcds_words() {
 }
 
 #[test]
-fn what_is_not_offered_is_refused_by_name_and_taken_at_its_default() {
-    let refused = [
-        (
-            "--feature-gates=FastLeaseKeepAlive=false",
-            "--feature-gates=FastLeaseKeepAlive=false is not offered by detcd: a renewal waits for the log only where its lease is not known yet",
-        ),
+fn unwise_settings_are_warnings_and_errors_only_with_strict() {
+    let unwise = [
+        ("--feature-gates=FastLeaseKeepAlive=false", "--feature-gates=FastLeaseKeepAlive=false has no effect"),
         (
             "--feature-gates=AllBeta=0,FastLeaseKeepAlive=1",
-            "--feature-gates=TxnModeWriteWithSharedBuffer=false is not offered by detcd: no transaction copies a buffer for its reads",
+            "--feature-gates=TxnModeWriteWithSharedBuffer=false has no effect",
         ),
+        ("--max-request-bytes=104857600", "--max-request-bytes exceeds 66000000"),
+        ("--backend-batch-interval=-1s", "--backend-batch-interval is negative"),
+        ("--backend-batch-limit=-1", "--backend-batch-limit is negative"),
         (
-            "--max-request-bytes=66000001",
-            "--max-request-bytes is not offered by detcd: members take messages of at most 64 MiB from each other, so it may be 66 MB at most",
+            "--discovery-endpoints=a:1 --discovery-token=t --discovery-user=u",
+            "only one of --discovery-user and --discovery-password is set",
         ),
     ];
-    for (words, expected) in refused {
-        assert_eq!(refusal(&outcome(words, "", "")), format!("1: {expected}"), "{words}");
+    for (words, expected) in unwise {
+        let tolerated = outcome(words, "", "");
+        assert!(config(&tolerated).limits.request_bytes_max <= 66_000_000);
+        assert!(format!("{:?}", tolerated.lines).contains(expected), "{words}: {:?}", tolerated.lines);
+        let refused = refusal(&outcome(words, "ETCD_STRICT=true", ""));
+        assert_eq!(refused, format!("1: {expected}; correct it, or start without --strict"));
     }
+}
+
+#[test]
+fn the_export_on_stop_is_a_variable_that_also_counts_beside_a_file() {
+    let exports = |variables| config(&outcome("--config-file=f", variables, "name: a")).data.exports_on_stop;
+    assert!(exports("DETCD_EXPORT_ON_STOP=True") && !exports("DETCD_EXPORT_ON_STOP=0") && !exports(""));
+    assert!(refusal(&outcome("", "DETCD_EXPORT_ON_STOP=maybe", "")).contains("must be true or false"));
+}
+
+#[test]
+fn a_flag_that_is_set_to_its_default_changes_nothing() {
     let taken = "--listen-metrics-urls= --auth-token=simple --unsafe-no-fsync=false --quota-backend-bytes=2147483648 \
                  --auto-compaction-mode=revision --auto-compaction-retention=0s --feature-gates=AllAlpha=false,FastLeaseKeepAlive=true \
                  --metrics=basic --cors=* --host-whitelist=* --raft-read-timeout=1s --enable-grpc-gateway=true --v2-deprecation=gone \

@@ -27,22 +27,6 @@ pub enum Refused {
     /// The values contradict themselves, each other, or etcd's rules.
     #[error(transparent)]
     Invalid(#[from] Invalid),
-    /// detcd will not do it.
-    #[error("--{flag} is not offered by detcd: {reason}")]
-    Never {
-        /// The flag.
-        flag: &'static str,
-        /// Why.
-        reason: &'static str,
-    },
-    /// A feature that cannot be switched off.
-    #[error("--feature-gates={gate}=false is not offered by detcd: {reason}")]
-    AlwaysOn {
-        /// Its gate.
-        gate: &'static str,
-        /// Why.
-        reason: &'static str,
-    },
 }
 
 /// What to print and how to exit.
@@ -76,9 +60,7 @@ impl Refused {
             Self::LeftOver(_)
             | Self::Environment(EnvironmentFault::Value { .. })
             | Self::File(_)
-            | Self::Invalid(_)
-            | Self::Never { .. }
-            | Self::AlwaysOn { .. } => failed(Severity::Warn, "failed to verify flags"),
+            | Self::Invalid(_) => failed(Severity::Warn, "failed to verify flags"),
         };
         let stderr = match self {
             Self::Flag(_) => format!("{text}\n{}", help::usage()),

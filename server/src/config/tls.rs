@@ -19,6 +19,8 @@ pub struct Tls {
     pub peer: PortTls,
     /// What is spoken on both.
     pub protocol: Protocol,
+    /// Whether an expired certificate of this member stops its start.
+    pub refuses_expired: bool,
 }
 
 /// TLS of one port.
@@ -201,7 +203,7 @@ pub(super) fn build(settings: &Settings, data_dir: &std::path::Path) -> Tls {
         has_tls13: highest != "TLS1.2",
         cipher_suites: cipher_suites(settings).map(|(spoken, _)| spoken),
     };
-    Tls { client: port(CLIENT), peer, protocol }
+    Tls { client: port(CLIENT), peer, protocol, refuses_expired: settings.switch("strict") }
 }
 
 impl Flags<'_> {

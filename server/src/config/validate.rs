@@ -10,6 +10,7 @@ use std::ops::RangeInclusive;
 use detcd_core::mvcc::auto_compact::Retention;
 use detcd_io::boot::url::{Url, join, split_host_port};
 
+use super::strict::tolerate;
 use super::tls::is_secure;
 use super::{logging, tls as certificates};
 use crate::auth::jwt::KeyError;
@@ -88,9 +89,12 @@ pub enum Invalid {
     /// A name without its domain.
     #[error("--discovery-srv-name needs the domain in --discovery-srv")]
     DiscoveryDomain,
-    /// Half a login.
-    #[error("--discovery-user and --discovery-password must both be given, or neither")]
-    DiscoveryLogin,
+    /// Neither on nor off.
+    #[error("DETCD_EXPORT_ON_STOP must be true or false, not {0:?}")]
+    ExportOnStop(String),
+    /// A warning that `--strict` turns into an error.
+    #[error("{0}; correct it, or start without --strict")]
+    Strict(String),
     /// Another server's address that is none.
     #[error("--{0} takes HOST:PORT, http://HOST:PORT or https://HOST:PORT ({1})")]
     Endpoint(&'static str, String),
@@ -195,7 +199,7 @@ pub enum Invalid {
     /// Keys that tokens cannot be signed with.
     #[error(transparent)]
     AuthKeys(KeyError),
-    /// A time or count below zero, which etcd would take for a very busy store.
+    /// A time or count below zero, on which etcd panics.
     #[error("--{flag} must not be negative (set to {value})")]
     Negative {
         /// The flag.
@@ -436,13 +440,11 @@ fn starting(settings: &Settings, lines: &mut Vec<Line>) -> Result<(), Invalid> {
         let line = Line::new(Severity::Warn, "use default bcrypt cost instead of the invalid given cost");
         lines.push(line.with("given-cost", cost).with("default-cost", BCRYPT_COST));
     }
-    let interval = settings.nanos("backend-batch-interval");
-    if interval < 0 {
-        return Err(Invalid::Negative { flag: "backend-batch-interval", value: format_duration(interval) });
-    }
-    let limit = settings.signed("backend-batch-limit");
-    if limit < 0 {
-        return Err(Invalid::Negative { flag: "backend-batch-limit", value: limit.to_string() });
+    let batches = [settings.nanos("backend-batch-interval"), settings.signed("backend-batch-limit")];
+    for (flag, _) in
+        ["backend-batch-interval", "backend-batch-limit"].iter().zip(batches).filter(|(_, value)| *value < 0)
+    {
+        tolerate(settings, format!("--{flag} is negative"), "the default is used", lines)?;
     }
     Ok(())
 }

@@ -8,9 +8,8 @@ use std::time::Duration;
 use detcd_io::boot::options::StartOptions;
 use detcd_io::boot::url::{self, Url};
 use detcd_server::log::repeats::Repeats;
-use domain::base::{Name, Rtype};
-use domain::rdata::Srv;
-use domain::resolv::StubResolver;
+use detcd_server::resolv_conf;
+use domain::base::Name;
 use futures_util::future::{join, join_all};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -24,14 +23,14 @@ const PAUSE: Duration = Duration::from_secs(1);
 const LOOKUP: Duration = Duration::from_secs(12);
 
 /// The scheme of some members, and the name of their records.
-type RecordSet = (&'static str, Name<Vec<u8>>);
+type RecordSet = (&'static str, String);
 
 /// As `--initial-cluster` would have them.
 pub(super) async fn founders(domain: &str, suffix: &str, asked: &StartOptions) -> Result<String, DiscoveryError> {
     let dash = if suffix.is_empty() { "" } else { "-" };
     let name = |service| {
-        Name::vec_from_str(&format!("{service}{dash}{suffix}._tcp.{domain}"))
-            .map_err(|error| DiscoveryError::BadDomain(error.to_string()))
+        let name = format!("{service}{dash}{suffix}._tcp.{domain}");
+        Name::vec_from_str(&name).map(|_| name).map_err(|error| DiscoveryError::BadDomain(error.to_string()))
     };
     let sets = [("https", name("_etcd-server-ssl")?), ("http", name("_etcd-server")?)];
     let (names, end, mut told) = (Names::default(), Instant::now() + PATIENCE, Repeats::new(8));
@@ -51,26 +50,20 @@ pub(super) async fn founders(domain: &str, suffix: &str, asked: &StartOptions) -
 /// One of the sets is enough, as for etcd: name servers answer in many ways for the one that is not there.
 async fn listed(sets: &[RecordSet]) -> Result<Vec<Url>, DiscoveryError> {
     let (mut urls, mut causes) = (BTreeSet::new(), Vec::new());
-    for ((_, name), found) in sets.iter().zip(join_all(sets.iter().map(records)).await) {
+    for found in join_all(sets.iter().map(records)).await {
         match found {
             Ok(found) => urls.extend(found),
-            Err(cause) => causes.push(format!("{name}: {cause}")),
+            Err(cause) => causes.push(cause),
         }
     }
     if urls.is_empty() { Err(DiscoveryError::NoRecords(causes.join("; "))) } else { Ok(Vec::from_iter(urls)) }
 }
 
-async fn records((scheme, name): &RecordSet) -> Result<Vec<Url>, Box<dyn std::error::Error>> {
-    let answer = timeout(LOOKUP, StubResolver::new().query((name, Rtype::SRV))).await.map_err(|_| "no answer")??;
-    let mut urls = Vec::new();
-    for record in answer.answer()?.limit_to::<Srv<_>>() {
-        let record = record?.into_data();
-        // The root says that there is no such service.
-        if !record.target().is_root() {
-            urls.push(Url::parse(&format!("{scheme}://{}:{}", record.target(), record.port()))?);
-        }
-    }
-    if urls.is_empty() { Err("no records".into()) } else { Ok(urls) }
+async fn records((scheme, name): &RecordSet) -> Result<Vec<Url>, String> {
+    let targets = timeout(LOOKUP, resolv_conf::lookup_srv(name, &resolv_conf::system())).await;
+    let targets = targets.map_err(|_| format!("{name}: no answer"))??;
+    let url = |target| Url::parse(&format!("{scheme}://{target}")).map_err(|error| format!("{name}: {error}"));
+    targets.iter().map(url).collect()
 }
 
 /// Gives this member's URLs its name. The others have numbers until they tell theirs, as in etcd.

@@ -59,6 +59,13 @@ pub fn version(arch: &str) -> String {
     text
 }
 
+/// Whether the program was started under one of etcd's names, through a link or as a copy.
+#[must_use]
+pub fn is_called_as_etcd() -> bool {
+    let program = std::path::PathBuf::from(std::env::args_os().next().unwrap_or_default());
+    program.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"etcd"))
+}
+
 fn argument(flag: &'static Flag) -> Arg {
     let help = match flag.support {
         Support::Built => flag.help.to_owned(),
@@ -89,7 +96,7 @@ mod tests {
         let text = version("amd64");
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines.len(), 4);
-        assert_eq!(lines[0], "etcd Version: 3.7.4");
+        assert_eq!(lines[0], "etcd Version: 3.7.5");
         assert!(lines[1].starts_with("Git SHA: "));
         assert!(lines[2].starts_with("Go Version: "));
         assert!(lines[3].ends_with("/amd64") && lines[3].starts_with("Go OS/Arch: "));

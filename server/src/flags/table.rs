@@ -276,6 +276,7 @@ pub const FLAGS: &[Flag] = &[
     built("warning-apply-duration", Duration, "100ms", Tuning, "an apply that takes longer is logged"),
     built("warning-unary-request-duration", Duration, "300ms", Tuning, "a request that takes longer is logged; 0 means 300ms"),
     built("memory-budget", Text, "", Tuning, "memory for requests, responses, watches and the Raft log, such as 4GiB; by default half of the cgroup limit or of the machine's memory"),
+    built("strict", Bool, "false", Other, "refuse to start with an expired certificate or a setting that would be ignored or lowered, instead of warning"),
     built("memory-mlock", Bool, "false", Tuning, "keep the process in memory"),
     built("bootstrap-defrag-threshold-megabytes", Uint, "0", Tuning, "defragment after a start if it frees as much; 0 for never"),
     built("max-learners", Int, "1", Tuning, "most learners of a cluster; the same for all members"),
@@ -313,7 +314,7 @@ mod tests {
     fn names_variables_and_keys_are_told_apart() {
         let mut names: Vec<&str> = FLAGS.iter().map(|flag| flag.name).collect();
         let mut keys: Vec<&str> = FLAGS.iter().filter_map(|flag| flag.yaml).collect();
-        assert_eq!((names.len(), keys.len()), (129, 107));
+        assert_eq!((names.len(), keys.len()), (130, 108));
         names.sort_unstable();
         keys.sort_unstable();
         assert!(names.windows(2).all(|pair| pair[0] != pair[1]));

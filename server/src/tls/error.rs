@@ -3,7 +3,7 @@
 use std::io;
 
 use rustls::pki_types::UnixTime;
-use rustls::{AlertDescription, CertificateError, Error};
+use rustls::{AlertDescription, CertificateError, Error, InvalidMessage};
 use x509_parser::time::ASN1Time;
 
 /// The text of an error, which may come from a TLS stream.
@@ -13,6 +13,44 @@ pub fn describe(error: &io::Error) -> String {
         Some(Error::AlertReceived(description)) => format!("received fatal alert: {}", alert(*description)),
         _ => error.to_string(),
     }
+}
+
+/// Go's text for a handshake that failed at a server. Scripts and alerts match on these.
+#[must_use]
+pub fn as_in_go(error: &io::Error) -> Option<String> {
+    let unverified = "tls: failed to verify certificate: x509:";
+    Some(match error.get_ref()?.downcast_ref::<Error>()? {
+        Error::AlertReceived(description) => format!("remote error: tls: {}", alert_in_go(*description)?),
+        Error::NoCertificatesPresented => "tls: client didn't provide a certificate".to_owned(),
+        Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
+            format!("{unverified} certificate signed by unknown authority")
+        }
+        Error::InvalidCertificate(
+            CertificateError::ExpiredContext { .. } | CertificateError::NotValidYetContext { .. },
+        ) => {
+            format!("{unverified} certificate has expired or is not yet valid")
+        }
+        Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
+            "tls: first record does not look like a TLS handshake".to_owned()
+        }
+        _ => return None,
+    })
+}
+
+const fn alert_in_go(description: AlertDescription) -> Option<&'static str> {
+    Some(match description {
+        AlertDescription::BadCertificate => "bad certificate",
+        AlertDescription::UnsupportedCertificate => "unsupported certificate",
+        AlertDescription::CertificateRevoked => "revoked certificate",
+        AlertDescription::CertificateExpired => "expired certificate",
+        AlertDescription::CertificateUnknown => "unknown certificate",
+        AlertDescription::CertificateRequired => "certificate required",
+        AlertDescription::UnknownCA => "unknown certificate authority",
+        AlertDescription::HandshakeFailure => "handshake failure",
+        AlertDescription::DecryptError => "error decrypting message",
+        AlertDescription::ProtocolVersion => "protocol version not supported",
+        _ => return None,
+    })
 }
 
 /// Replaces an error with its description.

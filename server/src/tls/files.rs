@@ -209,13 +209,16 @@ pub fn identity(files: &KeyFiles) -> Result<Identity, Unusable> {
     };
     let chain = in_order(chain, own);
     parse(&files.certificate, &chain[0])?;
-    let validity = parsed(&chain[0]).map(|own| own.validity().not_after);
-    if let Some(end) = validity.filter(|end| *end < now()) {
-        let cause = format!("the certificate ended on {end}");
-        return Err(Unusable::new(&files.certificate, cause, "have it renewed by its authority"));
-    }
     let ends = ends(&files.certificate, &chain);
     Ok(Identity { certified: Arc::new(CertifiedKey::new(chain, key)), ends })
+}
+
+/// Fails if the certificate that belongs to the key has expired, or if the files are unusable.
+pub fn check_expiry(files: &KeyFiles) -> Result<(), Unusable> {
+    let identity = identity(files)?;
+    let end = identity.certified.cert.first().and_then(parsed).map(|own| own.validity().not_after);
+    let Some(end) = end.filter(|end| *end < now()) else { return Ok(()) };
+    Err(Unusable::new(&files.certificate, format!("the certificate expired on {end}"), "have its CA renew it"))
 }
 
 fn now() -> ASN1Time {

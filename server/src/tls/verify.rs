@@ -38,9 +38,9 @@ pub struct Verifier {
 /// A valid certificate without an allowed name.
 #[derive(Debug, thiserror::Error)]
 pub enum NotAllowed {
-    #[error("the common name {0:?} is not allowed")]
+    #[error("client certificate authentication failed: the common name {0:?} is not allowed")]
     CommonName(String),
-    #[error("none of the certificate's hosts [{0}] is allowed")]
+    #[error("client certificate authentication failed: none of the certificate's hosts [{0}] is allowed")]
     Hosts(String),
 }
 

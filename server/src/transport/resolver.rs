@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
+use detcd_server::resolv_conf;
 use domain::resolv::StubResolver;
 use domain::resolv::stub::conf::ResolvConf;
 use tokio::sync::{Semaphore, watch};
@@ -79,7 +80,7 @@ impl Names {
     /// The names of an address that a name server tells in time.
     pub(crate) async fn names_of(&self, address: IpAddr, patience: Duration) -> Vec<String> {
         let Ok(_place) = self.reverse.try_acquire() else { return Vec::new() };
-        let resolver = StubResolver::from_conf(self.servers.clone().unwrap_or_default());
+        let resolver = StubResolver::from_conf(self.servers.clone().unwrap_or_else(resolv_conf::system));
         let Ok(Ok(found)) = timeout(patience, resolver.lookup_addr(address)).await else { return Vec::new() };
         found.iter().take(NAMES_OF_ONE_MAX).map(|name| name.to_string()).collect()
     }

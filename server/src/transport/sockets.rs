@@ -122,6 +122,8 @@ pub(crate) struct Acceptor {
     socket: Listening,
     /// For those who must speak TLS.
     tls: Option<Arc<PortTls>>,
+    /// Whether the address is listed as both `http` and `https`.
+    allows_plaintext: bool,
 }
 
 #[derive(Debug)]
@@ -136,7 +138,13 @@ pub(crate) struct Accepted {
     socket: Connection,
     pub(crate) from: SocketAddr,
     tls: Option<Arc<PortTls>>,
+    allows_plaintext: bool,
 }
+
+/// The first byte of a TLS handshake. No HTTP request starts with it.
+const TLS_HANDSHAKE: u8 = 0x16;
+/// For the first byte on a port that serves both TLS and plaintext, as for HTTP headers.
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// Who comes by a socket in the file system is on this machine.
 const HERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
@@ -147,19 +155,31 @@ impl Acceptor {
         Self { tls: Some(Arc::clone(tls)), ..self }
     }
 
+    /// Also serves TCP clients that do not start a TLS handshake.
+    pub(crate) fn with_plaintext(self) -> Self {
+        Self { allows_plaintext: true, ..self }
+    }
+
     /// The next one who connects.
     pub(crate) async fn accept(&self) -> io::Result<Accepted> {
         let (socket, from) = match &self.socket {
             Listening::Tcp(listener) => listener.accept().await.map(|(socket, from)| (socket.into(), from))?,
             Listening::Local(listener) => (Connection::Local(listener.socket.accept().await?.0), HERE),
         };
-        Ok(Accepted { socket, from, tls: self.tls.clone() })
+        Ok(Accepted { socket, from, tls: self.tls.clone(), allows_plaintext: self.allows_plaintext })
     }
 }
 
 impl Accepted {
     /// The connection, after a handshake if there has to be one; `None` if that came to nothing.
     pub(crate) async fn open(self) -> Option<Connection> {
+        if let (true, Connection::Tcp(socket)) = (self.allows_plaintext, &self.socket) {
+            let mut first = [0];
+            tokio::time::timeout(FIRST_BYTE_TIMEOUT, socket.peek(&mut first)).await.ok()?.ok()?;
+            if first != [TLS_HANDSHAKE] {
+                return Some(self.socket);
+            }
+        }
         match self.tls {
             Some(tls) => Some(Connection::Tls(Box::new(tls.accept(self.socket, self.from).await?))),
             None => Some(self.socket),
@@ -169,7 +189,7 @@ impl Accepted {
 
 /// Listens at a path of the file system.
 pub(crate) fn listen_at_path(path: &Path) -> io::Result<Acceptor> {
-    Ok(Acceptor { socket: Listening::Local(local::listen(path)?), tls: None })
+    Ok(Acceptor { socket: Listening::Local(local::listen(path)?), tls: None, allows_plaintext: false })
 }
 
 /// Listens at an address. One that means all of them, `0.0.0.0` or `[::]`, takes IPv4 and IPv6.
@@ -243,7 +263,7 @@ async fn connect_from(from: Option<IpAddr>, address: SocketAddr) -> io::Result<T
 
 impl From<TcpListener> for Acceptor {
     fn from(socket: TcpListener) -> Self {
-        Self { socket: Listening::Tcp(socket), tls: None }
+        Self { socket: Listening::Tcp(socket), tls: None, allows_plaintext: false }
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::{Mutex, PoisonError};
 
 use detcd_io::stats::add;
 use detcd_server::log::repeats::Repeats;
-use detcd_server::tls::error::describe;
+use detcd_server::tls::error::{as_in_go, describe};
 use detcd_server::tls::verify::NotAllowed;
 use rustls::{CertificateError, Error};
 
@@ -61,7 +61,9 @@ impl Failures {
         if cause == "disconnected" {
             tracing::debug!(port = self.port, %from, %error, "rejected connection");
         } else if self.may_tell(from.ip(), cause) {
-            tracing::warn!(port = self.port, %from, cause, error = describe(error), "rejected connection");
+            let (port, detail) = (self.port, describe(error));
+            let (error, hint) = as_in_go(error).map_or_else(|| (detail.clone(), None), |text| (text, Some(&detail)));
+            tracing::warn!(port, %from, cause, error, hint, "rejected connection on {port} endpoint");
         }
     }
 

@@ -21,8 +21,8 @@ pub(super) fn files_in(directory: &Path) -> KeyFiles {
 pub(super) fn keep_certificate(directory: &Path, hosts: &[String], years: u32) -> Result<(), Unusable> {
     let paths = files_in(directory);
     if paths.certificate.exists() && paths.key.exists() {
-        match files::identity(&paths) {
-            Ok(_) => return Ok(()),
+        match files::check_expiry(&paths) {
+            Ok(()) => return Ok(()),
             Err(error) => tracing::warn!(%error, "the generated certificate is replaced"),
         }
     }

@@ -548,7 +548,7 @@ fn files_that_cannot_be_used_are_refused_with_cause_and_next_step() {
         (own.certificate.clone(), files.write("1", encrypted), "1: the key is encrypted", "openssl pkey -in"),
         (own.certificate.clone(), files.write("2", "Proc-Type: 4,ENCRYPTED\n"), "the key is encrypted", "openssl pkey"),
         (own.certificate.clone(), other.key, "this key belongs to another certificate than what is in", "give the key"),
-        (old.certificate, old.key, "the certificate ended on Jan  1 00:00:00 2020", "have it renewed"),
+        (old.certificate, old.key, "the certificate expired on Jan  1 00:00:00 2020", "have its CA renew it"),
         (files.write("3", &certificate[..200]), own.key.clone(), "its last block has no end", "copy the file anew"),
         (files.write("4", certificate.replace("MII", "M?I")), own.key.clone(), "one of its blocks is damaged", "copy"),
         (
@@ -561,7 +561,7 @@ fn files_that_cannot_be_used_are_refused_with_cause_and_next_step() {
         (files.write("7", ""), own.key, "there is no certificate in it", "give a PEM file"),
     ];
     for (certificate, key, cause, hint) in rows {
-        let refused = files::identity(&KeyFiles { certificate, key }).unwrap_err();
+        let refused = files::check_expiry(&KeyFiles { certificate, key }).unwrap_err();
         assert!(refused.to_string().contains(cause), "{refused}");
         assert!(refused.hint.contains(hint), "{refused}: {}", refused.hint);
     }

@@ -1,0 +1,19 @@
+//! Settings that etcd starts with, but that are probably mistakes. They are warnings, or errors with `--strict`.
+
+use super::validate::Invalid;
+use crate::flags::settings::Settings;
+use crate::log::{Line, Severity};
+
+/// Reports that a setting is ignored or changed. `effect` says what the member does instead.
+pub(super) fn tolerate(
+    settings: &Settings,
+    problem: String,
+    effect: &str,
+    lines: &mut Vec<Line>,
+) -> Result<(), Invalid> {
+    if settings.switch("strict") {
+        return Err(Invalid::Strict(problem));
+    }
+    lines.push(Line::new(Severity::Warn, problem).with("hint", effect));
+    Ok(())
+}
