@@ -10,7 +10,7 @@ use detcd_core::ids::{Index, MemberId, Term, Ticket};
 use detcd_core::raft::{EntryKind, Refusal};
 use detcd_core::reply::{Rejected, Reply};
 use tokio::sync::mpsc::error::TrySendError;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
 use crate::clock::Instant;
 use crate::gauges::Gauges;
@@ -158,6 +158,7 @@ pub struct DriverHandle {
     memory: MemoryBudget,
     /// One permit for each [`QUEUED_UNIT_BYTES`] of payloads that may wait in `asks`.
     queued: Arc<Semaphore>,
+    is_shutting_down: watch::Sender<bool>,
 }
 
 impl DriverHandle {
@@ -169,7 +170,15 @@ impl DriverHandle {
         memory: MemoryBudget,
     ) -> Self {
         let queued = Arc::new(Semaphore::new(queued_units_max(&memory) as usize));
-        Self { asks, urgent, gauges, tickets: Arc::new(tickets), memory, queued }
+        Self {
+            asks,
+            urgent,
+            gauges,
+            tickets: Arc::new(tickets),
+            memory,
+            queued,
+            is_shutting_down: watch::Sender::new(false),
+        }
     }
 
     /// The member's memory budget.
@@ -273,6 +282,21 @@ impl DriverHandle {
         let (answer, answered) = oneshot::channel();
         self.ask(Request::Flush { answer }, WhenFull::Wait).await?;
         answered.await.map_err(|_| ProposeError::Stopped)
+    }
+
+    /// Tells long-lived requests to end. The driver still serves the others.
+    pub fn begin_shutdown(&self) {
+        self.is_shutting_down.send_replace(true);
+    }
+
+    /// Waits until [`Self::begin_shutdown`] is called or the driver is gone.
+    pub async fn shutting_down(&self) {
+        let mut receiver = self.is_shutting_down.subscribe();
+        tokio::select! {
+            biased;
+            _ = receiver.wait_for(|is_shutting_down| *is_shutting_down) => {}
+            () = self.stopped() => {}
+        }
     }
 
     /// Waits until the driver is gone.

@@ -122,6 +122,8 @@ pub enum Mutant {
     TokensKept,
     /// Whoever waits for a lock has it as soon as one who waited before is gone.
     TurnAfterOne,
+    /// A proposal that was held during a leadership transfer is passed on twice.
+    HeldProposalSentTwice,
 }
 
 #[cfg(mutants)]

@@ -43,10 +43,12 @@ use crate::watch::handle::FanoutHandle;
 use crate::writers::Writers;
 
 /// The version of etcd that this server is, to everybody who asks.
-pub const VERSION: &str = "3.7.4";
+pub const VERSION: &str = "3.7.5";
 
 /// How often a request that found no leader asks again.
 const LEADER_POLL: Duration = Duration::from_millis(50);
+/// The first pause is shorter, because a leadership transfer takes only milliseconds.
+const FIRST_LEADER_POLL: Duration = Duration::from_millis(2);
 
 /// Who this member is.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -474,7 +476,9 @@ impl<B: Backend> ServerContext<B> {
                 let propose = || self.inner.driver.propose_change(ticket, payload.clone());
                 match overload::retry(WhenFull::Wait, propose).await {
                     // Nothing was appended; the change before it will be over soon.
-                    Err(ProposeError::Refused(why @ (Refusal::NoLeader | Refusal::ChangePending))) => {
+                    Err(ProposeError::Refused(
+                        why @ (Refusal::NoLeader | Refusal::ChangePending | Refusal::Transferring),
+                    )) => {
                         leaderless.store(why == Refusal::NoLeader, Ordering::Relaxed);
                         tokio::time::sleep(LEADER_POLL).await;
                     }
@@ -523,7 +527,7 @@ impl<B: Backend> ServerContext<B> {
         if is_lost { Refused::TimeoutConnectionLost } else { Refused::Timeout }
     }
 
-    /// Proposes once there is a leader, and says meanwhile whether there is none.
+    /// Proposes once there is a leader that accepts proposals, and says meanwhile whether there is none.
     async fn propose_to_leader(
         &self,
         (ticket, payload): (Ticket, &Bytes),
@@ -531,7 +535,7 @@ impl<B: Backend> ServerContext<B> {
         when_full: WhenFull,
         leaderless: &AtomicBool,
     ) -> Result<Applied, ProposeError> {
-        let driver = &self.inner.driver;
+        let (driver, mut pause) = (&self.inner.driver, FIRST_LEADER_POLL);
         loop {
             leaderless.store(driver.gauges().leader().is_none(), Ordering::Relaxed);
             let answered = match is_urgent {
@@ -539,9 +543,11 @@ impl<B: Backend> ServerContext<B> {
                 false => overload::retry(when_full, || driver.propose(ticket, payload.clone(), when_full)).await,
             };
             match answered {
-                Err(ProposeError::Refused(Refusal::NoLeader)) => {
+                // Nothing was appended or forwarded, so another attempt cannot apply it twice.
+                Err(ProposeError::Refused(Refusal::NoLeader | Refusal::Transferring)) => {
                     leaderless.store(true, Ordering::Relaxed);
-                    tokio::time::sleep(LEADER_POLL).await;
+                    tokio::time::sleep(pause).await;
+                    pause = (2 * pause).min(LEADER_POLL);
                 }
                 answered => return answered,
             }

@@ -25,7 +25,10 @@ pub mod log;
 pub mod maintenance;
 pub mod overload;
 pub mod quota;
+#[cfg(not(madsim))]
+pub mod resolv_conf;
 pub mod respond;
+mod shutdown;
 pub mod size;
 pub mod status;
 pub mod tenants;

@@ -192,7 +192,8 @@ mod with {
     ];
 
     /// Bugs that take several members to show, and some of the above that look different there.
-    const BETWEEN_MEMBERS: [(Mutant, &str); 34] = [
+    const BETWEEN_MEMBERS: [(Mutant, &str); 35] = [
+        (Mutant::Io(io::Mutant::HeldProposalSentTwice), "a proposal held during a transfer is passed on twice"),
         (Mutant::Raft(raft::Mutant::VoteBeforeDurable), "a vote leaves before it is on disk"),
         (Mutant::Raft(raft::Mutant::VoteTwice), "a second candidate gets a vote in the same term"),
         (Mutant::Raft(raft::Mutant::VoteWithoutLogCheck), "a vote is given without a look at the candidate's log"),

@@ -68,7 +68,7 @@ impl Raft {
         self.is_full().then_some(Refusal::TooMany)
     }
 
-    const fn is_transferring(&self) -> bool {
+    pub(super) const fn is_transferring(&self) -> bool {
         matches!(&self.role, Role::Leader(leader) if leader.transfer.is_some())
     }
 

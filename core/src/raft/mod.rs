@@ -19,7 +19,7 @@
 //!
 //! Reading order: [`entry`], [`message`], [`input`], [`effect`] (the words); [`role`], `elect` and [`transfer`] (who leads);
 //! `replicate` and [`progress`] (the leader's side), `follow` (the other side), [`snapshot`] and [`coalesce()`] (both); [`log`], [`evicted`], `reload` and [`durable`] (what is kept);
-//! `commit` and [`quorum`] (when it counts); [`configuration`] and `conf_change` (who counts); [`read`] and `forward` (clients of any member); `invariants` (what always holds).
+//! `commit` and [`quorum`] (when it counts); [`configuration`] and `conf_change` (who counts); [`read`], `forward` and [`held`] (clients of any member); `invariants` (what always holds).
 
 mod coalesce;
 mod commit;
@@ -34,6 +34,7 @@ pub mod evicted;
 mod follow;
 mod forward;
 mod halted;
+pub mod held;
 pub mod input;
 mod invariants;
 pub mod log;

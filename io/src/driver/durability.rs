@@ -264,6 +264,7 @@ impl<B: Backend> Durability<B> {
         match report {
             Some(wal::Report::Persisted { writes }) => return Ok(Some(writes)),
             Some(wal::Report::Marked { index }) => {
+                tracing::info!("snapshot-index" = index.0, "saved snapshot to disk");
                 self.marking.state = MarkState::At(index);
                 self.try_job(Job::Purge { mark: self.retained.map_or(index, |retained| retained.min(index)) })?;
             }

@@ -16,6 +16,7 @@ mod pending_requests;
 mod quiet;
 mod snapshots;
 mod timers;
+mod transfer;
 mod trim;
 mod wait;
 
@@ -25,7 +26,7 @@ use std::time::Duration;
 use detcd_core::ids::{Index, MemberId, Term};
 use detcd_core::raft::role::Role;
 use detcd_core::raft::{
-    Cause, Effect, Effects, Input, Limits, LogLost, Message, Raft, Received, Refusal, Timer, coalesce,
+    Cause, Change, Effect, Effects, Input, Limits, LogLost, Message, Raft, Received, Refusal, Timer, coalesce,
 };
 use tokio::sync::{mpsc, oneshot};
 
@@ -197,10 +198,10 @@ impl<B: Backend> Driver<B> {
             timers: Timers::new(settings.tick, settings.election, entropy),
             queues: Queues::new(asks, urgent, stop, LogMemory::new(settings.memory.clone(), entry_reads)),
             applier,
+            line: Line::new(peers, transfer::Held::new(&settings.memory, settings.election)),
             durable: Durability::new(store, lines, settings),
             callers: PendingRequests::default(),
             harvest: ApplyReport::default(),
-            line: Line::new(peers),
             turnover: SnapshotTransfers::default(),
             handle: handle.clone(),
             onlooker: Observed::default(),
@@ -248,6 +249,7 @@ impl<B: Backend> Driver<B> {
             self.take_asks(urgent, now);
             self.take_reports()?;
             self.expire(now);
+            self.release_held()?;
             self.carry_out(now)?;
             if self.line.has_left(self.raft.leader()) {
                 self.line.follow(&self.durable.store.membership(), None);
@@ -292,8 +294,7 @@ impl<B: Backend> Driver<B> {
 
     fn on_arrived(&mut self, incoming: Incoming) -> Result<(), Fault> {
         let input = match incoming {
-            Incoming::Message { from, message } if !self.admit_message(from, &message) => return Ok(()),
-            Incoming::Message { from, message } => return self.receive(from, message).map(drop),
+            Incoming::Message { from, message } => return self.on_message(from, message),
             Incoming::Unreachable { member } => Input::Unreachable { member },
             Incoming::SnapshotSent { to, is_received } => Input::SnapshotSent { to, is_received },
             Incoming::Snapshot { from, message, store, answer } => {
@@ -441,6 +442,9 @@ impl<B: Backend> Driver<B> {
                         count(&self.handle.gauges().counted().leader_changes);
                     }
                     let id = self.raft.id();
+                    if leader == Some(id) {
+                        tracing::info!("{id} became leader at term {term}");
+                    }
                     match leader {
                         Some(leader) => tracing::info!("raft.node: {id} elected leader {leader} at term {term}"),
                         None => tracing::info!("raft.node: {id} lost its leader at term {term}"),
@@ -525,6 +529,7 @@ impl<B: Backend> Driver<B> {
             return;
         }
         for (index, change) in std::mem::take(&mut self.harvest.changes) {
+            change.into_iter().for_each(log_change);
             self.step(Input::ConfigurationChanged { index, change });
         }
         let membership = self.durable.store.membership();
@@ -563,6 +568,15 @@ impl<B: Backend> Driver<B> {
 
 /// How long a removed member goes on, so that those who wait for the removal hear of it.
 const REMOVED_PAUSE: Duration = Duration::from_secs(1);
+
+/// With etcd's messages, which scripts wait for.
+fn log_change(change: Change) {
+    match change {
+        Change::AddVoter(id) => tracing::info!("added-peer-id" = %id, "added-peer-is-learner" = false, "added member"),
+        Change::AddLearner(id) => tracing::info!("added-peer-id" = %id, "added-peer-is-learner" = true, "added member"),
+        Change::Remove(id) => tracing::info!("removed-remote-peer-id" = %id, "removed member"),
+    }
+}
 
 const fn unanswered(why: Refusal) -> ProposeError {
     match why {

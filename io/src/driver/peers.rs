@@ -9,6 +9,7 @@ use detcd_core::ids::MemberId;
 use detcd_core::membership::Membership;
 use detcd_core::raft::Message;
 
+use super::transfer::Held;
 use crate::peer::{Directory, InboxReceiver, NoPeers, Peer, Transport, inbox};
 
 /// Both ends of the line.
@@ -39,11 +40,12 @@ pub(super) struct Line {
     present: Vec<Peer>,
     /// The leader that was removed and is heard all the same.
     leaving: Option<MemberId>,
+    pub(super) held: Held,
 }
 
 impl Line {
-    pub(super) const fn new(peers: Peers) -> Self {
-        Self { peers, present: Vec::new(), leaving: None }
+    pub(super) const fn new(peers: Peers, held: Held) -> Self {
+        Self { peers, present: Vec::new(), leaving: None, held }
     }
 
     pub(super) fn transport(&self) -> &dyn Transport {
@@ -88,12 +90,14 @@ impl Line {
 #[cfg(test)]
 mod tests {
     use std::sync::Mutex;
+    use std::time::Duration;
 
     use detcd_core::membership::Member;
 
     use super::*;
     use crate::clock::Instant;
     use crate::copier::StoreCopy;
+    use crate::memory::MemoryBudget;
     use crate::peer::PeerStatus;
 
     /// Whom it was told to talk to last.
@@ -124,7 +128,7 @@ mod tests {
         let told = Arc::new(Told::default());
         let peers = Peers { transport: Arc::<Told>::clone(&told), ..Peers::alone(9, MemberId(1)) };
         let directory = peers.directory.clone();
-        let mut line = Line::new(peers);
+        let mut line = Line::new(peers, Held::new(&MemoryBudget::default(), Duration::ZERO));
         let talks_to = || told.0.lock().unwrap().clone();
         let (leader, other) = (Some(MemberId(2)), Some(MemberId(3)));
         line.follow(&cluster(&[1, 2, 3, 4], &[]), leader);

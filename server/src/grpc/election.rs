@@ -73,11 +73,12 @@ impl<B: Backend> Election for ElectionService<B> {
         let owners = self.owners.clone();
         tokio::spawn(async move {
             let caller = owners.member.by_name(&caller).await;
+            let member = owners.member.clone();
             let observer = Observer { owners, caller, wants_leader, leaders: leaders.clone(), told: 0 };
             let observed = tokio::select! {
                 biased;
                 () = leaders.closed() => return,
-                observed = observer.observe(request.into_inner()) => observed,
+                observed = member.until_shutdown(observer.observe(request.into_inner())) => observed,
             };
             if let Err(status) = observed {
                 // The client may be gone, too.

@@ -13,6 +13,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use crate::context::{ServerContext, respond};
+use crate::status::Refused;
 
 /// The service over a member. It is reachable only while clients are served.
 pub struct HealthService<B> {
@@ -60,6 +61,7 @@ impl<B: Backend> Health for HealthService<B> {
         let (updates, stream) = mpsc::channel(1);
         let mut aside = self.member.maintenance().aside.subscribe();
         let is_known = request.get_ref().service.is_empty();
+        let driver = self.member.driver().clone();
         tokio::spawn(async move {
             let mut told = None;
             loop {
@@ -70,7 +72,9 @@ impl<B: Backend> Health for HealthService<B> {
                 told = Some(now);
                 // The stream stays open until its client or the server goes.
                 tokio::select! {
+                    biased;
                     () = updates.closed() => return,
+                    () = driver.shutting_down() => return drop(updates.send(Err(Refused::Stopped.into())).await),
                     Ok(()) = aside.changed() => {}
                 }
             }

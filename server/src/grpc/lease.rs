@@ -116,7 +116,7 @@ impl<B: Backend> Lease for LeaseService<B> {
         let member = self.member.clone();
         let requests = request.into_inner();
         tokio::spawn(async move {
-            if let Err(status) = keep_alive(&member, &caller, requests, &answers).await {
+            if let Err(status) = member.until_shutdown(keep_alive(&member, &caller, requests, &answers)).await {
                 // The client may be gone, too.
                 let _ = answers.send(Err(status)).await;
             }

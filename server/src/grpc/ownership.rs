@@ -120,7 +120,7 @@ impl<B: Backend> Owners<B> {
         let acquired = tokio::select! {
             biased;
             () = client.closed() => Ok(None),
-            () = self.member.driver().stopped() => Err(Refused::Stopped.into()),
+            () = self.member.driver().shutting_down() => Err(Refused::Stopped.into()),
             acquired = self.wait_for_turn(caller, wish, entered) => acquired,
         };
         let has_failed = acquired.is_err();

@@ -1,6 +1,6 @@
 //! The Watch service: decode, ask, encode.
 //!
-//! The half of a stream that takes requests runs as a task of its own and ends with them: a client that has nothing more to ask still gets everything. The
+//! The half of a stream that takes requests runs as a task of its own, which also ends the stream at a shutdown. A client that has nothing more to ask still gets everything. The
 //! half that answers is driven by the client's appetite; what keys held before is looked up only when the answer is on its way.
 
 use std::pin::Pin;
@@ -48,7 +48,16 @@ impl<B: Backend> Watch for WatchService<B> {
         let takes_frames = request.extensions().get::<AcceptsChunks>().is_some();
         let requests = self.member.fanout().open(wants_leader).await?;
         let outbox = Arc::clone(&requests.outbox);
-        let reading = tokio::spawn(read(self.member.clone(), caller, requests, request.into_inner()));
+        let (member, ending) = (self.member.clone(), Arc::clone(&outbox));
+        let reading = tokio::spawn(async move {
+            let served = async {
+                read(member.clone(), caller, requests, request.into_inner()).await;
+                std::future::pending::<Result<(), Status>>().await
+            };
+            if let Err(status) = member.until_shutdown(served).await {
+                ending.end(status);
+            }
+        });
         let frames = Frames::new(self.member.clone(), outbox, reading);
         if !takes_frames {
             return respond(Responses { frames: Some(frames), received: BytesMut::new() });

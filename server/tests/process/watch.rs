@@ -401,7 +401,7 @@ async fn create_at_once(mut client: h2::client::SendRequest<Bytes>, path: String
 }
 
 #[tokio::test]
-async fn a_member_that_ends_serves_watchers_to_the_last() {
+async fn a_graceful_shutdown_ends_streams_with_a_status_that_makes_clients_resume() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let (mut member, _client) = home.start().await;
@@ -409,12 +409,10 @@ async fn a_member_that_ends_serves_watchers_to_the_last() {
     watcher.create(prefix("a")).await;
     watcher.put("a", "1").await;
     assert_eq!(watcher.next().await.events.len(), 1);
-    let began = Instant::now();
     member.signal(Signal::SIGTERM);
     let ended = tokio::time::timeout(PATIENCE, watcher.responses.message()).await.unwrap();
-    assert_eq!(ended.map_err(|status| status.code()), Err(Code::Unknown), "the connection breaks");
-    let seconds = began.elapsed().as_secs_f64();
-    assert!((6.5..12.0).contains(&seconds), "{seconds} s");
+    let status = ended.unwrap_err();
+    assert_eq!((status.code(), status.message()), (Code::Unavailable, "etcdserver: server stopped"));
     assert_eq!(std::os::unix::process::ExitStatusExt::signal(&member.wait()), Some(15));
 }
 

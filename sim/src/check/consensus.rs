@@ -8,6 +8,7 @@
 //! votes once per term, over all its lives; a leader is elected, and an entry of its term committed, by a majority of voters that have it on their disks, learners not among
 //! them; who belongs to the cluster is what the committed changes make of it ([`roster`]), and no log holds two that are not known to be committed.
 
+mod committed;
 pub mod roster;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -20,6 +21,7 @@ use detcd_core::raft::role::Role;
 use detcd_core::raft::{Configuration, Entry, EntryKind, LogPosition, Message, Raft};
 use detcd_io::driver::EngineObserver;
 
+use self::committed::CommittedLog;
 use self::roster::Roster;
 use super::log_progress::LogProgress;
 use super::{Promise, Violation};
@@ -41,7 +43,7 @@ struct Inner {
     /// The digest and the entry of every position, recorded before the entry reached a WAL: members evict theirs.
     digests: BTreeMap<LogPosition, (u64, Entry)>,
     leaderships: Vec<Leadership>,
-    committed: Vec<Entry>,
+    committed: CommittedLog,
     /// The digest of each of them.
     committed_digests: Vec<u64>,
     /// How far the log was committed in each term.
@@ -159,7 +161,7 @@ impl Ledger {
             roster: Roster::default(),
             digests: BTreeMap::new(),
             leaderships: Vec::new(),
-            committed: Vec::new(),
+            committed: CommittedLog::default(),
             committed_digests: Vec::new(),
             commits: BTreeMap::new(),
             in_step: None,
@@ -244,7 +246,7 @@ impl Ledger {
     /// Everything that is committed, from the first entry on.
     #[must_use]
     pub fn committed(&self) -> Vec<Entry> {
-        self.lock().committed.clone()
+        self.lock().committed.entries.clone()
     }
 
     /// How far the log was, and each member in it, at every moment.
@@ -516,23 +518,23 @@ impl Inner {
     fn on_commit(&mut self, id: MemberId, raft: &Raft, commit: Index) -> Result<(), String> {
         let seen = self.members.get_mut(&id).expect("it was just made");
         seen.commit = commit;
-        let known = self.committed.len() as u64;
+        let known = self.committed.entries.len() as u64;
         for index in (known.min(commit.0)..=commit.0).map(Index) {
             let Some(digest) = seen.digest_at(index) else { continue };
             match self.committed_digests.get((index.0 - 1) as usize) {
                 Some(other) if *other == digest => {}
                 Some(_) => return Err(format!("commits another entry at {index} than was committed there")),
-                None if self.committed.len() as u64 + 1 == index.0 => {
+                None if self.committed.entries.len() as u64 + 1 == index.0 => {
                     let (_, entry) =
                         &self.digests[&LogPosition::new(index, seen.term_at(index).expect("it has a digest"))];
                     self.roster.on_committed(entry)?;
-                    self.committed.push(entry.clone());
+                    self.committed.push(entry)?;
                     self.committed_digests.push(digest);
                 }
                 None => return Err(format!("commits {index}, and nobody committed what is before it")),
             }
         }
-        self.progress.on_committed(now(), self.committed.len() as u64);
+        self.progress.on_committed(now(), self.committed.entries.len() as u64);
         let upto = self.commits.entry(raft.term()).or_default();
         *upto = commit.max(*upto);
         Ok(())

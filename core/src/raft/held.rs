@@ -1,0 +1,147 @@
+//! Forwarded proposals that a leader holds while it transfers leadership.
+//!
+//! Raft drops them, and their clients would wait for a timeout. A host may offer them here instead, and passes each
+//! released one to the leader of that moment.
+//!
+//! Invariant: a proposal is moved, never copied. It leaves this queue once and has not been appended before, so it is
+//! applied at most once. Proposals that are bound to a term are never forwarded, so none of them arrives here.
+
+use alloc::collections::VecDeque;
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use super::Raft;
+use super::message::Proposal;
+use crate::ids::MemberId;
+
+/// Counted for each proposal besides its payload.
+const OVERHEAD_BYTES: usize = 128;
+
+/// What the queue needs to know of Raft.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Leadership {
+    /// This member leads, and appends nothing until its transfer succeeds or times out.
+    Transferring,
+    /// No leader is known.
+    Unknown,
+    /// This leader accepts proposals. It may be this member.
+    Settled(MemberId),
+}
+
+impl Leadership {
+    /// The state of a member.
+    #[must_use]
+    pub fn of(raft: &Raft) -> Self {
+        // A removed leader appends forwarded proposals to the last: afterwards its messages are rejected.
+        if raft.is_transferring() && raft.votes() {
+            return Self::Transferring;
+        }
+        raft.leader().map_or(Self::Unknown, Self::Settled)
+    }
+}
+
+/// The proposals of one message.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Forwarded {
+    /// The member that forwarded them.
+    pub from: MemberId,
+    /// The proposals.
+    pub proposals: Vec<Proposal>,
+}
+
+impl Forwarded {
+    fn bytes(&self) -> usize {
+        self.proposals.iter().map(|proposal| OVERHEAD_BYTES + proposal.payload.len()).sum()
+    }
+}
+
+/// The queue. Times are measured from any fixed point.
+#[derive(Clone, Debug)]
+pub struct HeldProposals {
+    /// With their deadlines, oldest first.
+    queue: VecDeque<(Duration, Forwarded)>,
+    bytes: usize,
+    bytes_max: usize,
+    timeout: Duration,
+    /// From the start of this member's transfer until a leader is settled.
+    is_holding: bool,
+}
+
+impl HeldProposals {
+    /// A queue that holds up to `bytes_max`, each proposal for up to `timeout`.
+    #[must_use]
+    pub const fn new(bytes_max: usize, timeout: Duration) -> Self {
+        Self { queue: VecDeque::new(), bytes: 0, bytes_max, timeout, is_holding: false }
+    }
+
+    /// Whether a transfer is under way. Must be called at least once per batch of Raft's inputs.
+    pub fn is_holding(&mut self, leadership: Leadership) -> bool {
+        self.is_holding |= leadership == Leadership::Transferring;
+        self.is_holding
+    }
+
+    /// Holds proposals while [`Self::is_holding`]. Beyond the limit they are dropped, as Raft would drop them.
+    pub fn hold(&mut self, forwarded: Forwarded, now: Duration) {
+        let bytes = self.bytes + forwarded.bytes();
+        if bytes <= self.bytes_max {
+            self.bytes = bytes;
+            self.queue.push_back((now + self.timeout, forwarded));
+        }
+    }
+
+    /// Drops expired proposals. Once a leader is settled, returns it with all others, in their order.
+    pub fn release(&mut self, leadership: Leadership, now: Duration) -> Option<(MemberId, Vec<Forwarded>)> {
+        while let Some((_, expired)) = self.queue.pop_front_if(|(deadline, _)| *deadline <= now) {
+            self.bytes -= expired.bytes();
+        }
+        let Leadership::Settled(leader) = leadership else { return None };
+        (self.is_holding, self.bytes) = (false, 0);
+        Some((leader, core::mem::take(&mut self.queue).into_iter().map(|(_, forwarded)| forwarded).collect()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::vec;
+
+    use super::*;
+    use crate::raft::EntryKind;
+
+    const LEADER: MemberId = MemberId(2);
+
+    fn forwarded(byte: u8) -> Forwarded {
+        let proposal = Proposal { kind: EntryKind::Normal, payload: vec![byte; 100].into() };
+        Forwarded { from: MemberId(3), proposals: vec![proposal] }
+    }
+
+    const fn second(number: u64) -> Duration {
+        Duration::from_secs(number)
+    }
+
+    #[test]
+    fn proposals_are_held_through_the_election_and_released_once() {
+        let mut held = HeldProposals::new(1_000, second(2));
+        assert!(!held.is_holding(Leadership::Unknown), "a failover is no transfer");
+        for (leadership, byte) in [(Leadership::Transferring, 1), (Leadership::Unknown, 2)] {
+            assert!(held.is_holding(leadership));
+            held.hold(forwarded(byte), second(0));
+            assert_eq!(held.release(leadership, second(1)), None);
+        }
+        let settled = Leadership::Settled(LEADER);
+        assert_eq!(held.release(settled, second(1)), Some((LEADER, vec![forwarded(1), forwarded(2)])));
+        assert_eq!(held.release(settled, second(1)), Some((LEADER, vec![])));
+        assert!(!held.is_holding(Leadership::Unknown));
+    }
+
+    #[test]
+    fn the_queue_is_bounded_in_bytes_and_in_time() {
+        let mut held = HeldProposals::new(2 * (100 + OVERHEAD_BYTES), second(2));
+        for (byte, now) in [(1, 0), (2, 1), (3, 1)] {
+            held.hold(forwarded(byte), second(now));
+        }
+        assert_eq!(held.release(Leadership::Transferring, second(2)), None);
+        held.hold(forwarded(4), second(2));
+        let released = held.release(Leadership::Settled(LEADER), second(2));
+        assert_eq!(released, Some((LEADER, vec![forwarded(2), forwarded(4)])));
+    }
+}

@@ -1,0 +1,69 @@
+//! Holds forwarded proposals during a leadership transfer. The rules are in [`detcd_core::raft::held`].
+
+use std::time::Duration;
+
+use detcd_core::ids::MemberId;
+use detcd_core::raft::Message;
+use detcd_core::raft::held::{Forwarded, HeldProposals, Leadership};
+
+use super::Driver;
+use crate::clock::Instant;
+use crate::fault::Fault;
+use crate::memory::{Consumer, MemoryBudget};
+use crate::mutants::mutated;
+use crate::store::backend::Backend;
+
+/// The queue, and the point from which its times are measured.
+#[derive(Debug)]
+pub(super) struct Held {
+    proposals: HeldProposals,
+    epoch: Instant,
+}
+
+impl Held {
+    pub(super) fn new(memory: &MemoryBudget, election_timeout: Duration) -> Self {
+        // A transfer and its election take an election timeout each at most. A request's timeout is longer.
+        let proposals = HeldProposals::new(memory.limit(Consumer::Peers) / 2, 2 * election_timeout);
+        Self { proposals, epoch: Instant::now() }
+    }
+}
+
+impl<B: Backend> Driver<B> {
+    /// Passes a peer's message to Raft, unless it is held or there is no disk space for it.
+    pub(super) fn on_message(&mut self, from: MemberId, message: Message) -> Result<(), Fault> {
+        let is_admitted = self.admit_message(from, &message);
+        let held = &mut self.line.held;
+        // Asked for every message, because this one may end the transfer.
+        let is_holding = held.proposals.is_holding(Leadership::of(&self.raft));
+        match message {
+            Message::Propose { proposals } if is_holding => {
+                held.proposals.hold(Forwarded { from, proposals }, held.epoch.elapsed());
+                Ok(())
+            }
+            message if is_admitted => self.receive(from, message).map(drop),
+            _ => Ok(()),
+        }
+    }
+
+    /// Passes held proposals to the leader, once the transfer has succeeded or timed out.
+    pub(super) fn release_held(&mut self) -> Result<(), Fault> {
+        let (held, leadership) = (&mut self.line.held, Leadership::of(&self.raft));
+        if !held.proposals.is_holding(leadership) {
+            return Ok(());
+        }
+        let Some((leader, released)) = held.proposals.release(leadership, held.epoch.elapsed()) else { return Ok(()) };
+        for Forwarded { from, proposals } in released {
+            let message = Message::Propose { proposals };
+            if mutated!(HeldProposalSentTwice) && leader != self.raft.id() {
+                self.line.send(leader, message.clone());
+            }
+            if leader == self.raft.id() {
+                self.on_message(from, message)?;
+            } else {
+                // Not through Raft, which would drop what came from the new leader itself.
+                self.line.send(leader, message);
+            }
+        }
+        Ok(())
+    }
+}
