@@ -8,8 +8,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::builder::{BoolishValueParser, PossibleValuesParser};
 use clap::error::{ContextKind, ErrorKind};
-use clap::{ArgAction, Command, Subcommand, ValueEnum as _};
+use clap::{Arg, ArgAction, Command, Subcommand, ValueEnum as _};
 use clap_complete::Shell;
+use detcd_server::context::VERSION;
+use detcd_server::flags::help::is_called_as_etcd;
 use detcd_server::flags::value::{parse_duration, parse_whole};
 
 use crate::failure::{Exit, Failure, Outcome};
@@ -42,6 +44,9 @@ impl About {
     pub(crate) fn run(self, mut tool: Command) -> Outcome {
         let name = tool.get_name().to_owned();
         match self {
+            Self::Version if is_called_as_etcd() => {
+                print_line(format!("{} version: {VERSION}\nAPI version: 3.7", name.trim_start_matches('d')))
+            }
             Self::Version => print_line(format!("{name} version: {}\nAPI version: 3.7", env!("CARGO_PKG_VERSION"))),
             Self::Completion { shell } => {
                 // Only here: a format that is none is refused with an exit code of its own.
@@ -72,6 +77,46 @@ pub(crate) fn lenient(command: Command) -> Command {
     })
 }
 
+/// Moves flags behind the last subcommand, because cobra accepts a subcommand's flags anywhere on the line.
+pub(crate) fn flags_last(tool: &Command, words: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
+    let given: Vec<OsString> = words.into_iter().collect();
+    let mut words = given.iter().cloned();
+    let (mut path, mut flags, mut command) = (Vec::from_iter(words.next()), Vec::new(), tool);
+    while command.has_subcommands() {
+        let Some(word) = words.next() else { return given };
+        let text = word.to_string_lossy().into_owned();
+        if let Some(next) = subcommand(command, &text) {
+            command = next;
+            path.push(word);
+            continue;
+        }
+        // Mistakes are left to the parser, which names them.
+        let Some(flag) = find_flag(command, &text).or_else(|| find_flag(tool, &text)) else { return given };
+        let has_value = if text.starts_with("--") { text.contains('=') } else { 2 < text.len() };
+        flags.push(word);
+        if !has_value && flag.get_action().takes_values() && !flag.is_require_equals_set() {
+            flags.extend(words.next());
+        }
+    }
+    path.into_iter().chain(flags).chain(words).collect()
+}
+
+/// By its name, an alias or an unambiguous prefix.
+fn subcommand<'a>(command: &'a Command, word: &str) -> Option<&'a Command> {
+    let mut prefixed = command.get_subcommands().filter(|each| each.get_name().starts_with(word));
+    command.find_subcommand(word).or_else(|| prefixed.next().filter(|_| prefixed.next().is_none()))
+}
+
+/// The flag that `word` names, in `command` or any command below it.
+fn find_flag<'a>(command: &'a Command, word: &str) -> Option<&'a Arg> {
+    let name = word.strip_prefix('-')?;
+    let is_named = |flag: &&Arg| match name.strip_prefix('-') {
+        Some(long) => flag.get_long() == long.split('=').next(),
+        None => flag.get_short().is_some_and(|short| name.starts_with(short)),
+    };
+    command.get_arguments().find(is_named).or_else(|| command.get_subcommands().find_map(|each| find_flag(each, word)))
+}
+
 /// What comes of a command line that asks for help, or cannot be read. `bad_flag` is for wrong flags and commands.
 pub(crate) fn refusal(error: &clap::Error, bad_flag: Exit) -> Failure {
     let text = error.render().to_string();
@@ -100,4 +145,28 @@ pub(crate) fn number<T: TryFrom<i128>>(text: &str) -> Result<T, &'static str> {
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     let nanos = parse_duration(text.trim()).map_err(|cause| format!("{cause}; write it like 500ms, 5s or 1m30s"))?;
     u64::try_from(nanos).map(Duration::from_nanos).map_err(|_| "it is below zero".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flags_before_a_subcommand_move_behind_it() {
+        let restore = Command::new("restore").arg(Arg::new("data-dir").long("data-dir")).arg(Arg::new("file"));
+        let restore = restore.arg(Arg::new("skip").long("skip").action(ArgAction::SetTrue));
+        let tool = Command::new("tool").arg(Arg::new("write-out").short('w'));
+        let tool = lenient(tool.subcommand(Command::new("snapshot").subcommand(restore)));
+        let moved = |line: &str| flags_last(&tool, line.split(' ').map(OsString::from)).join(" ".as_ref());
+        for (line, expected) in [
+            ("tool --data-dir D snapshot restore F", "tool snapshot restore --data-dir D F"),
+            ("tool --data-dir snapshot snap --skip restore F", "tool snap restore --data-dir snapshot --skip F"),
+            ("tool -wjson snapshot -w json --data-dir=D restore", "tool snapshot restore -wjson -w json --data-dir=D"),
+        ] {
+            assert_eq!(moved(line), expected);
+        }
+        for unchanged in ["tool --other snapshot restore", "tool --skip snapshot", "tool snapshot restore F --skip"] {
+            assert_eq!(moved(unchanged), unchanged);
+        }
+    }
 }

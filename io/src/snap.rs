@@ -17,8 +17,10 @@ use detcd_core::ids::{Index, Term};
 use detcd_core::raft::LogPosition;
 use detcd_proto::{raftpb, snappb};
 
+use crate::clock::Instant;
 use crate::disk::{Disk, free_name, read_all, write_whole};
 use crate::fault::Fault;
+use crate::stats::CommitStats;
 
 /// A file of membership is some kilobytes; a longer one than this is not read.
 const BYTES_MAX: u64 = 64 * 1024 * 1024;
@@ -95,6 +97,24 @@ pub fn decode(bytes: Vec<u8>) -> Result<Snapshot, Damage> {
 /// Writes a snapshot and makes it durable, its name included. Only then may the log's mark be written.
 pub async fn save<D: Disk>(disk: &D, dir: &Path, snapshot: &Snapshot) -> Result<(), Fault> {
     write_whole(disk, dir, &file_name(snapshot.mark), &encode(snapshot)).await
+}
+
+/// As [`save`], and records how long the encoding and the durable write took.
+pub(crate) async fn save_timed<D: Disk>(
+    disk: &D,
+    dir: &Path,
+    snapshot: &Snapshot,
+    stats: &CommitStats,
+) -> Result<(), Fault> {
+    let began = Instant::now();
+    let bytes = encode(snapshot);
+    let encoded = began.elapsed();
+    write_whole(disk, dir, &file_name(snapshot.mark), &bytes).await?;
+    let total = began.elapsed();
+    stats.snap_encode.observe(encoded);
+    stats.snap_sync.observe(total - encoded);
+    stats.snap.observe(total);
+    Ok(())
 }
 
 /// Removes all but the newest `keep_max` snapshots. A file that comes back after a power cut is removed by the next call.

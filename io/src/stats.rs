@@ -150,6 +150,10 @@ pub struct CommitStats {
     pub commit: Histogram,
     /// `.snap` files made durable.
     pub snap: Histogram,
+    /// The encoding of those files.
+    pub snap_encode: Histogram,
+    /// Their write and fsync.
+    pub snap_sync: Histogram,
     /// Whole defragmentations.
     pub defragment: Histogram,
     /// One while the store is defragmented.
@@ -161,6 +165,8 @@ impl Default for CommitStats {
         Self {
             commit: Histogram::new(DISK),
             snap: Histogram::new(DISK),
+            snap_encode: Histogram::new(DISK),
+            snap_sync: Histogram::new(DISK),
             defragment: Histogram::new(DEFRAGMENT),
             defragmenting: AtomicU64::new(0),
         }

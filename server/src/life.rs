@@ -4,19 +4,22 @@
 //! the clients, the driver, the other members, the parts that write, and, once the key index is saved, the lock on the data directory.
 
 use std::io;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use detcd_io::boot::rollback;
 use detcd_io::disk::Disk;
 use detcd_io::driver;
 use detcd_io::fault::Fault;
 use detcd_io::peer::snapshot_receiver::SnapshotReceiver;
+use detcd_io::store::Store;
 use detcd_io::store::backend::Backend;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinError, JoinHandle};
 
 use crate::cluster::{election, publish};
 use crate::compose::{Assembled, SnapshotWorkers};
-use crate::config::{Config, Features};
+use crate::config::{Config, Data, Features};
 use crate::context::ServerContext;
 use crate::corruption::at_start::{self, Inconsistent};
 use crate::corruption::periodic::{self, Comparison};
@@ -25,6 +28,7 @@ use crate::tenants;
 
 /// How long clients may take to their end where nobody works for them any more: answers that are on their way.
 const LAST_ANSWERS: Duration = Duration::from_millis(500);
+const WRITES_POLL: Duration = Duration::from_millis(10);
 
 /// What is around a member: its threads, its clients, other members, and whoever tells it to end.
 pub trait Host<B: Backend>: Send {
@@ -139,11 +143,26 @@ pub async fn live<D: Disk, B: Backend, H: Host<B>>(
         let _ = part.await;
     }
     if let Ok(Ended::Signal(_)) = ended {
-        let (store, path) = (parts.member.store().clone(), config.data.places.key_index());
-        let _ = run_to_end(host, "detcd-index", async move { store.save_index(&disk, &path).await })?.await;
+        let (store, data) = (parts.member.store().clone(), config.data.clone());
+        let _ = run_to_end(host, "detcd-index", async move { save_at_stop(&disk, &store, &data).await })?.await;
     }
     drop(parts.claim);
     ended
+}
+
+/// Writes what speeds up the next start, and what etcd needs if the next start may be its own.
+async fn save_at_stop<D: Disk, B: Backend>(disk: &D, store: &Store<B>, data: &Data) {
+    if data.exports_on_stop || store.membership().downgrade().enabled {
+        tracing::info!("exporting the store for etcd");
+        match rollback::export(disk, &data.places, store.backend()).await {
+            Ok(digest) => tracing::info!(rows = digest.rows, "exported the store; etcd can start on this directory"),
+            Err(error) => {
+                let hint = "remove the cause and run detcdutl export --in-place before you start etcd";
+                tracing::error!(%error, hint, "failed to export the store for etcd");
+            }
+        }
+    }
+    store.save_index(disk, &data.places.key_index()).await;
 }
 
 /// Runs a part that blocks. What it answers with ends when the part does.
@@ -198,16 +217,16 @@ async fn serve<B: Backend, H: Host<B>>(
             }
         }
     };
-    let mut patience = LAST_ANSWERS;
-    if let Ok(Ended::Signal(_)) = &ended {
+    let is_graceful = matches!(ended, Ok(Ended::Signal(_)));
+    if is_graceful {
         member.retire().await;
-        // Watch streams are served as long as requests may wait, as etcd does.
-        patience = member.limits().timeout;
     }
     let mut last = Ok(());
     tokio::select! {
         biased;
-        _ = tokio::time::timeout(patience, host.drain()) => {}
+        // First, so that clients are told to use other members before their streams end.
+        () = host.drain() => {}
+        () = end_requests(member, is_graceful) => {}
         // What clients still wait for will not come.
         ended = &mut engine.driver, if !is_gone => {
             is_gone = true;
@@ -222,6 +241,21 @@ async fn serve<B: Backend, H: Host<B>>(
     }
     host.disconnect().await;
     ended.and_then(|ended| last.map(|()| ended))
+}
+
+/// Ends all streams at once, and returns when waiting longer for clients is pointless.
+async fn end_requests<B: Backend>(member: &ServerContext<B>, is_graceful: bool) {
+    member.driver().begin_shutdown();
+    if is_graceful {
+        // A client cannot retry a write whose outcome it does not know.
+        let writes_finished = async {
+            while 0 < member.counters().proposals_pending.load(Ordering::Relaxed) {
+                tokio::time::sleep(WRITES_POLL).await;
+            }
+        };
+        let _ = tokio::time::timeout(member.limits().timeout, writes_finished).await;
+    }
+    tokio::time::sleep(LAST_ANSWERS).await;
 }
 
 /// Begins what a member does for itself and its cluster once it serves.
@@ -239,8 +273,6 @@ fn look_after<B: Backend>(member: &ServerContext<B>, config: &Config) {
         }
     }
     tokio::spawn(tenants::count(member.clone()));
-    let deciding = member.clone();
-    tokio::spawn(async move { publish::decide_versions(&deciding).await });
 }
 
 fn outcome(ended: Result<Result<driver::Ended, Fault>, JoinError>) -> Result<driver::Ended, Failure> {
@@ -251,6 +283,7 @@ fn outcome(ended: Result<Result<driver::Ended, Fault>, JoinError>) -> Result<dri
 fn ended_by_itself<S>(ended: Result<Result<driver::Ended, Fault>, JoinError>) -> Result<Ended<S>, Failure> {
     match outcome(ended)? {
         driver::Ended::Removed => {
+            tracing::warn!(error = "the member has been permanently removed from the cluster", "server error");
             tracing::warn!("the data-dir used by this member must be removed");
             Ok(Ended::Removed)
         }

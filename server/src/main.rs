@@ -83,7 +83,6 @@ fn start(config: &Config, told: &Told, lines: &[Line], settings: Vec<String>) ->
     tracing::subscriber::set_global_default(subscriber).expect("nobody else sets the subscriber");
     lines.iter().for_each(|line| log.write(line));
     log.write(&Line::new(Severity::Info, "Running: ").with("args", redacted_command_line()));
-    tracing::info!("budget-bytes" = config.limits.memory.total(), "set the memory budget");
     peer::times::configure(config.raft.timeouts);
     let info = ProcessInfo { settings, log: log.clone() };
     let prepared = check_mangled_data_dir(config).and_then(|()| lock_memory(config));

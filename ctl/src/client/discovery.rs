@@ -1,27 +1,18 @@
 //! Endpoints from the SRV records of a domain.
 
-use domain::base::{Name, RelativeName};
-use domain::resolv::StubResolver;
+use detcd_server::resolv_conf::lookup_srv;
+use domain::resolv::stub::conf::ResolvConf;
 
 use crate::failure::{Exit, Outcome};
 
 /// Those with TLS come first. `suffix` tells several clusters of one domain apart.
-pub(crate) async fn discover(resolver: &StubResolver, domain: &str, suffix: &str) -> Outcome<Vec<String>> {
-    let no_name = |error: &dyn std::fmt::Display| Exit::ERROR.because(format!("--discovery-srv {domain:?}: {error}"));
-    let name = Name::vec_from_str(domain).map_err(|error| no_name(&error))?;
+pub(crate) async fn discover(conf: &ResolvConf, domain: &str, suffix: &str) -> Outcome<Vec<String>> {
     let suffix = if suffix.is_empty() { String::new() } else { format!("-{suffix}") };
     let (mut endpoints, mut causes) = (Vec::new(), Vec::new());
     for (scheme, service) in [("https", "_etcd-client-ssl"), ("http", "_etcd-client")] {
-        let service =
-            RelativeName::vec_from_str(&format!("{service}{suffix}._tcp")).map_err(|error| no_name(&error))?;
-        match resolver.lookup_srv(&service, &name, 0).await {
-            Ok(found) => {
-                // Without records the library answers the domain itself, with the port that it was given.
-                let records = found.into_iter().flat_map(|found| found.into_srvs()).filter(|record| record.port() != 0);
-                endpoints.extend(records.map(|record| format!("{scheme}://{}:{}", record.target(), record.port())));
-                causes.push(format!("{service}.{domain} has no records"));
-            }
-            Err(error) => causes.push(format!("{service}.{domain}: {error}")),
+        match lookup_srv(&format!("{service}{suffix}._tcp.{domain}"), conf).await {
+            Ok(targets) => endpoints.extend(targets.iter().map(|target| format!("{scheme}://{target}"))),
+            Err(cause) => causes.push(cause),
         }
     }
     if endpoints.is_empty() {
@@ -33,9 +24,9 @@ pub(crate) async fn discover(resolver: &StubResolver, domain: &str, suffix: &str
 #[cfg(test)]
 mod tests {
     use domain::base::iana::Rcode;
-    use domain::base::{Message, MessageBuilder};
+    use domain::base::{Message, MessageBuilder, Name};
     use domain::rdata::Srv;
-    use domain::resolv::stub::conf::{ResolvConf, ServerConf, Transport};
+    use domain::resolv::stub::conf::{ServerConf, Transport};
     use tokio::net::UdpSocket;
 
     use super::*;
@@ -57,11 +48,13 @@ mod tests {
     async fn records_become_endpoints_and_their_absence_is_named() {
         let (socket, mut servers) = (UdpSocket::bind("127.0.0.1:0").await.unwrap(), ResolvConf::new());
         servers.servers.push(ServerConf::new(socket.local_addr().unwrap(), Transport::UdpTcp));
+        servers.parse(&mut &b"search other test\noptions ndots:5"[..]).unwrap();
         servers.finalize();
         tokio::spawn(name_server(socket));
-        let resolver = StubResolver::from_conf(servers);
-        assert_eq!(discover(&resolver, "example.test", "blue").await.unwrap(), ["https://a.example.test:2379"]);
-        let failure = discover(&resolver, "example.test", "").await.unwrap_err();
+        for domain in ["example.test", "example.test.", "example"] {
+            assert_eq!(discover(&servers, domain, "blue").await.unwrap(), ["https://a.example.test:2379"]);
+        }
+        let failure = discover(&servers, "example.test", "").await.unwrap_err();
         assert!(failure.message.ends_with("_etcd-client._tcp.example.test has no records"), "{failure:?}");
     }
 }

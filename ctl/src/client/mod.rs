@@ -27,6 +27,7 @@ use detcd_core::reply::Rejected;
 use detcd_proto::etcdserverpb as pb;
 use detcd_server::status::Refused;
 use futures_util::future::select_all;
+use futures_util::{StreamExt as _, stream};
 use prost::Message;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
@@ -133,8 +134,7 @@ impl Client {
             let text = format!("trying to send message larger than max ({length} vs. {most})");
             return Err(Status::resource_exhausted(text).into());
         }
-        let can_log_in =
-            matches!(self.config.credentials, Credentials::Password { .. }) && path != pb::AuthenticateRequest::PATH;
+        let can_log_in = self.can_log_in() && path != pb::AuthenticateRequest::PATH;
         let mut logins_left = if can_log_in { 3 } else { 0 };
         for _ in 1..ATTEMPTS_MAX {
             let error = match self.attempt(path, message.clone()).await {
@@ -142,9 +142,10 @@ impl Client {
                 Err(error) => error,
             };
             self.trace(|| format!("{path}: {error}"));
-            let is_stale =
-                [Rejected::InvalidAuthToken, Rejected::AuthOldRevision, Rejected::UserEmpty].map(|why| error.is(why));
-            if is_stale.contains(&true) && logins_left > 0 {
+            if error.is(Rejected::AuthOldRevision) && path != pb::AuthenticateRequest::PATH {
+                // Every change of users or roles causes this again, also for a user that a certificate names.
+                self.log_in().await?;
+            } else if (error.is(Rejected::InvalidAuthToken) || error.is(Rejected::UserEmpty)) && logins_left > 0 {
                 logins_left -= 1;
                 self.log_in().await?;
             } else if self.is_for_another_member(&error) || is_repeatable && error.is_transient() {
@@ -156,14 +157,23 @@ impl Client {
         self.attempt(path, message).await
     }
 
+    fn can_log_in(&self) -> bool {
+        matches!(self.config.credentials, Credentials::Password { .. })
+    }
+
     fn is_for_another_member(&self, error: &CallError) -> bool {
         error.is_refused(Refused::Learner) && self.endpoints.len() > 1
     }
 
     async fn attempt(&self, path: &'static str, message: Bytes) -> Result<Bytes, CallError> {
-        let mut responses = self.open(path, Request::new(only(message))).await?;
+        // etcd's grpc-proxy cancels a keep-alive stream that its client has half-closed.
+        let is_stream = path == pb::LeaseKeepAliveRequest::PATH;
+        let requests = if is_stream { only(message).chain(stream::pending()).boxed() } else { only(message) };
+        let mut responses = self.open(path, Request::new(requests)).await?;
         let response = responses.message().await?;
-        responses.trailers().await?;
+        if !is_stream {
+            responses.trailers().await?;
+        }
         response.ok_or_else(|| CallError::Lost("the member gave no response".to_owned()))
     }
 

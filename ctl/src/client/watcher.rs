@@ -50,7 +50,10 @@ impl<'a> Watcher<'a> {
         loop {
             match self.receive().await {
                 Ok(response) if response.created && !response.canceled => {}
-                Ok(response) if !self.has_failed && is_for_its_token(&response) => {
+                Ok(response)
+                    if is_refused(&response, Rejected::AuthOldRevision) && self.client.can_log_in()
+                        || is_refused(&response, Rejected::InvalidAuthToken) && !self.has_failed =>
+                {
                     (self.responses, self.has_failed) = (None, true);
                 }
                 Ok(response) => return Ok(response),
@@ -103,6 +106,8 @@ impl<'a> Watcher<'a> {
         let progress = stream::iter(self.progress.clone()).flat_map(WatchStream::from_changes);
         let requests = stream::iter([RequestUnion::CreateRequest(self.request.clone())])
             .chain(progress.map(|()| RequestUnion::ProgressRequest(pb::WatchProgressRequest {})))
+            // etcd's grpc-proxy cancels a stream that its client has half-closed.
+            .chain(stream::pending())
             .map(|request| encode(&pb::WatchRequest { request_union: Some(request) }));
         let mut request = Request::new(requests.boxed());
         // A member that is cut off would stay silent for ever.
@@ -111,10 +116,8 @@ impl<'a> Watcher<'a> {
     }
 }
 
-/// Whether a watcher was refused because the client's token has ended since its login.
-fn is_for_its_token(response: &pb::WatchResponse) -> bool {
-    response.created
-        && response.cancel_reason.ends_with(status::status(status::rejected(Rejected::InvalidAuthToken)).message())
+fn is_refused(response: &pb::WatchResponse, why: Rejected) -> bool {
+    response.created && response.cancel_reason.ends_with(status::status(status::rejected(why)).message())
 }
 
 pub(crate) fn why_canceled(response: &pb::WatchResponse) -> CallError {

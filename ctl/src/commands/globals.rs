@@ -9,7 +9,7 @@ use clap::{Arg, ArgMatches, Args};
 use detcd_io::boot::url::escape_non_utf8;
 use detcd_proto::etcdserverpb as pb;
 use detcd_server::config::tls::KeyFiles;
-use domain::resolv::StubResolver;
+use detcd_server::resolv_conf;
 
 use super::input;
 use crate::client::Client;
@@ -125,7 +125,7 @@ impl Discovery {
     async fn endpoints(&self) -> Outcome<Option<Vec<String>>> {
         let Some(domain) = given(self.discovery_srv.clone()) else { return Ok(None) };
         let suffix = self.discovery_srv_name.as_deref().unwrap_or_default();
-        let mut found = discover(&StubResolver::new(), &domain, suffix).await?;
+        let mut found = discover(&resolv_conf::system(), &domain, suffix).await?;
         for insecure in found.extract_if(.., |url| !self.insecure_discovery && url.starts_with("http://")) {
             note(format!("ignoring discovered insecure endpoint {insecure:?}"));
         }

@@ -37,7 +37,7 @@ use std::process::ExitCode;
 use clap::{Args as _, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use self::globals::{Context, Globals};
-use crate::command_line::{About, lenient, refusal};
+use crate::command_line::{About, flags_last, lenient, refusal};
 use crate::failure::{self, Exit, Outcome};
 use crate::output::print_line;
 
@@ -121,7 +121,8 @@ fn with_options_hint(command: clap::Command) -> clap::Command {
 fn run() -> Outcome {
     let mut parser = with_options_hint(tool()).mut_args(|flag| globals::with_variable(flag).hide(true));
     let refused = |error| refusal(&error, Exit::ERROR);
-    let matches = parser.try_get_matches_from_mut(std::env::args_os()).map_err(refused)?;
+    let words = flags_last(&parser, std::env::args_os());
+    let matches = parser.try_get_matches_from_mut(words).map_err(refused)?;
     let Arguments { globals, command } = Arguments::from_arg_matches(&matches).map_err(refused)?;
     match command {
         Command::About(about) => about.run(tool()),

@@ -10,7 +10,7 @@ use detcd_io::boot::inspect::MemberPaths;
 use super::restore::arguments::RestoreArguments;
 use super::source::Source;
 use super::{defrag, export, hashkv, history, migrate, now, status, top};
-use crate::command_line::{About, duration, lenient, refusal};
+use crate::command_line::{About, duration, flags_last, lenient, refusal};
 use crate::failure::{self, Exit, Outcome};
 use crate::output::{Printer, print_line};
 
@@ -44,7 +44,7 @@ enum Command {
     Migrate(migrate::Migrate),
     /// Writes a stopped member's directory as one that etcd 3.7 starts on.
     Export {
-        /// The member's data directory. Nothing of it changes but lock files.
+        /// The member's data directory. With --output-dir, nothing of it changes but lock files.
         #[arg(long)]
         data_dir: PathBuf,
         /// The directory of its log, if that lies apart. The export has it in the usual place.
@@ -52,7 +52,10 @@ enum Command {
         wal_dir: Option<PathBuf>,
         /// Where etcd's data directory is to be: absent or empty.
         #[arg(long)]
-        output_dir: PathBuf,
+        output_dir: Option<PathBuf>,
+        /// Write member/snap/db into the data directory itself. Both etcd and detcd then start on it.
+        #[arg(long)]
+        in_place: bool,
     },
     #[command(flatten)]
     About(About),
@@ -77,7 +80,9 @@ pub fn main() -> ExitCode {
 
 fn run() -> Outcome {
     let tool = || lenient(Arguments::command());
-    let parsed = tool().try_get_matches().and_then(|matches| Arguments::from_arg_matches(&matches));
+    let parsed = tool()
+        .try_get_matches_from(flags_last(&tool(), std::env::args_os()))
+        .and_then(|matches| Arguments::from_arg_matches(&matches));
     let Arguments { write_out, timeout, command } = parsed.map_err(|error| refusal(&error, Exit::BAD_ARGUMENTS))?;
     let printer = Printer::new(&write_out, false, false)?;
     match command {
@@ -88,7 +93,19 @@ fn run() -> Outcome {
         Command::Hashkv(hashkv) => hashkv.run(timeout, printer),
         Command::Defrag(defrag) => defrag.run(timeout),
         Command::Migrate(migrate) => migrate.run(timeout),
-        Command::Export { data_dir, wal_dir, output_dir } => {
+        Command::Export { data_dir, wal_dir, output_dir: None, in_place: true } => {
+            let digest = now(export::export_in_place(&MemberPaths::new(data_dir.clone(), wal_dir)))?;
+            print_line(format!(
+                "exported {} in place: {} rows (hash {:x})",
+                data_dir.display(),
+                digest.rows,
+                digest.hash
+            ))
+        }
+        Command::Export { output_dir: None, .. } | Command::Export { in_place: true, .. } => {
+            Err(Exit::BAD_ARGUMENTS.because("give either --output-dir or --in-place"))
+        }
+        Command::Export { data_dir, wal_dir, output_dir: Some(output_dir), .. } => {
             let done = now(export::export(&MemberPaths::new(data_dir.clone(), wal_dir), &output_dir))?;
             print_line(format!(
                 "exported {} to {}: {} rows (hash {:x}) up to entry {}, {} log files, {} .snap files",

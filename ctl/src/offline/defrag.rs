@@ -45,7 +45,7 @@ impl Defrag {
                 replaced.and(removed)?;
             }
         }
-        note(format!("defragmented {}: from {before} to {}", source.path.display(), length()?));
+        note(format!("finished defragmenting directory, {}: from {before} to {}", source.path.display(), length()?));
         Ok(())
     }
 }

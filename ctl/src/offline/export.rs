@@ -8,6 +8,7 @@ use std::path::Path;
 
 use detcd_io::boot::data_dir::{DataDir, MemberDir, Presence};
 use detcd_io::boot::inspect::{MemberPaths, inspect};
+use detcd_io::boot::{lock_log, rollback};
 use detcd_io::disk::{Access, Disk, File as _, Lock, RealDisk, exists};
 use detcd_io::fault::Fault;
 use detcd_io::store::backend::Backend as _;
@@ -16,7 +17,9 @@ use detcd_io::store::lmdb::Lmdb;
 use detcd_io::wal;
 
 use crate::offline::database::{self, Digest};
-use crate::offline::{ToolError, appear, refused};
+use crate::offline::{ToolError, appear, inherit_owner, refused};
+
+const HAS_DATABASE: &str = "holds a database of etcd (member/snap/db) already";
 
 /// What was exported.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -39,6 +42,9 @@ pub async fn export(places: &MemberPaths, output: &Path) -> Result<Exported, Too
     let disk = RealDisk::default();
     expect_outside(places, output)?;
     let _claim = claim(&disk, places).await?;
+    if !rollback::is_unused(&disk, places).await {
+        expect_one_store(&disk, places).await?;
+    }
     let backend = Lmdb::open(&places.store())?;
     let applied = applied(&backend, places)?;
     let marks = wal::marks(&disk, &places.wal_dir).await?;
@@ -64,6 +70,27 @@ pub async fn export(places: &MemberPaths, output: &Path) -> Result<Exported, Too
     }
 }
 
+/// Writes the member's store as `member/snap/db`, so that etcd starts on the same directory.
+///
+/// # Errors
+/// [`ToolError`]; then there is no export.
+pub async fn export_in_place(places: &MemberPaths) -> Result<Digest, ToolError> {
+    let disk = RealDisk::default();
+    let _claim = claim(&disk, places).await?;
+    let failed = |error| refused(&places.data_dir, format!("not exported: {error}"));
+    let _wal = lock_log(&disk, &places.wal_dir).await.map_err(failed)?;
+    rollback::retire_unused(&disk, places).await?;
+    expect_one_store(&disk, places).await?;
+    let digest = rollback::export(&disk, places, &Lmdb::open(&places.store())?).await.map_err(failed)?;
+    let data = places.store().join("data.mdb");
+    let owner = data.metadata().map_err(Fault::disk("stat", &data))?;
+    for path in [places.etcd_store(), rollback::marker(places)] {
+        let inherited = std::fs::File::open(&path).and_then(|file| inherit_owner(&file, &owner));
+        inherited.map_err(Fault::disk("set the owner of", &path))?;
+    }
+    Ok(digest)
+}
+
 /// Takes the member's directory, if it is one and nobody runs on it.
 async fn claim(disk: &RealDisk, places: &MemberPaths) -> Result<<RealDisk as Disk>::File, ToolError> {
     let path = places.lock();
@@ -85,15 +112,19 @@ async fn claim(disk: &RealDisk, places: &MemberPaths) -> Result<<RealDisk as Dis
         DataDir::Member(MemberDir { import_marker: Presence::Present, .. }) => {
             "the import of etcd's database is not finished; start the member once"
         }
-        DataDir::Member(MemberDir { etcd_store: Presence::Present, .. }) => {
-            "holds a database of etcd (member/snap/db) already"
-        }
+        DataDir::Member(MemberDir { etcd_store: Presence::Present, store: Presence::Absent, .. }) => HAS_DATABASE,
         DataDir::Member(MemberDir { store: Presence::Absent, .. }) => "there is no store (member/lmdb)",
         DataDir::Member(MemberDir { log: Presence::Absent, .. }) => "there is no log; is --wal-dir missing?",
         DataDir::Member(_) => return Ok(lock),
         _ => "is no data directory of a member",
     };
     Err(refused(&places.data_dir, cause.to_owned()))
+}
+
+async fn expect_one_store(disk: &RealDisk, places: &MemberPaths) -> Result<(), ToolError> {
+    let has_database =
+        exists(disk, &places.etcd_store()).await.map_err(Fault::disk("look for", &places.etcd_store()))?;
+    if has_database { Err(refused(&places.data_dir, HAS_DATABASE.to_owned())) } else { Ok(()) }
 }
 
 fn applied(backend: &Lmdb, places: &MemberPaths) -> Result<u64, ToolError> {

@@ -7,7 +7,6 @@
 mod bbolt_copy;
 mod checksum;
 pub mod cli;
-pub mod database;
 mod defrag;
 mod direct_writer;
 pub mod export;
@@ -36,6 +35,8 @@ use detcd_io::store::Store;
 use detcd_io::store::leases::LeaseSettings;
 use detcd_io::store::lmdb::Lmdb;
 use detcd_io::wal::WalError;
+
+pub use detcd_io::store::database;
 
 use crate::failure::{Exit, Failure};
 

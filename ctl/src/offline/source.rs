@@ -12,6 +12,7 @@ use bytes::Bytes;
 use detcd_core::mvcc::KeyValue;
 use detcd_io::bbolt::read::Reader;
 use detcd_io::boot::inspect::MemberPaths;
+use detcd_io::boot::rollback;
 use detcd_io::disk::{Access, Disk as _, File as _, Lock, RealDisk, RealFile};
 use detcd_io::fault::Fault;
 use detcd_io::store::backend::{Backend as _, Slice, Visit};
@@ -91,7 +92,9 @@ impl Source {
             wait_for_lock(&lock_path, patience, || now(file.lock()).map(|lock| lock == Lock::Taken))?;
             member = Some(file);
         }
-        match (exists(&path)?, exists(&places.etcd_store())?) {
+        let has_store = exists(&path)?;
+        let is_exported = || has_store && now(rollback::is_unused(&RealDisk::default(), &places));
+        match (has_store, exists(&places.etcd_store())? && !is_exported()) {
             (true, false) => Ok(Self {
                 path,
                 format: Format::Lmdb(Lmdb::open(&places.store())?),

@@ -14,6 +14,7 @@ use std::io::{self, ErrorKind, IsTerminal as _, Write as _};
 
 use clap::ValueEnum;
 use detcd_proto::mvccpb::KeyValue;
+use detcd_server::flags::help::is_called_as_etcd;
 
 use self::fields::Fields;
 use crate::failure::{Exit, Outcome};
@@ -57,7 +58,7 @@ impl Printer {
                 .because("unsupported output format")
                 .hint("-w takes simple, fields, json, protobuf or table")
         })?;
-        Ok(Self { format, is_hex, is_terminal: !is_raw && io::stdout().is_terminal() })
+        Ok(Self { format, is_hex, is_terminal: !is_raw && !is_called_as_etcd() && io::stdout().is_terminal() })
     }
 
     pub(crate) const fn answer(self) -> Answer {

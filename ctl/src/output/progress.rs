@@ -3,6 +3,8 @@
 use std::io::{self, IsTerminal as _, Write as _};
 use std::time::{Duration, Instant};
 
+use detcd_server::flags::help::is_called_as_etcd;
+
 use super::text;
 
 const PAUSE: Duration = Duration::from_millis(200);
@@ -16,7 +18,7 @@ pub(crate) struct Progress {
 
 impl Progress {
     pub(crate) fn new(work: &'static str) -> Self {
-        Self { work, due: io::stderr().is_terminal().then(Instant::now) }
+        Self { work, due: (io::stderr().is_terminal() && !is_called_as_etcd()).then(Instant::now) }
     }
 
     pub(crate) fn show(&mut self, state: impl FnOnce() -> String) {

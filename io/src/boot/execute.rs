@@ -172,6 +172,7 @@ where
     let raft = Raft::restore_with_evicted(config, restored, recovered.evicted).map_err(BootError::Malformed)?;
     // It is out of date with the first entry. If it stays, it does not count.
     let _ = disk.remove_file(&start.places.key_index()).await;
+    super::rollback::clean_up(disk, &start.places).await;
     Ok(Booted { raft, store, wal, metadata, marked: base.index, notices, others, claim })
 }
 

@@ -6,6 +6,7 @@
 //! the first byte is written ([`fitness`]) or, in the rows themselves, before the rename.
 
 mod fitness;
+pub mod rollback;
 mod source;
 #[cfg(test)]
 mod tests;
@@ -59,6 +60,9 @@ where
         check_marker(disk, places).await?;
         return finish(disk, places).await;
     }
+    if how == Import::Again && !rollback::choose_etcd_store(disk, start).await? {
+        return Ok(());
+    }
     let source = fitness::choose(disk, places).await?;
     fitness::check(disk, start, &source).await?;
     let staged = places.staged_store();
@@ -84,7 +88,10 @@ where
 }
 
 /// Keeps etcd out while its files are read: it locks its log as we do.
-async fn lock_log<D: Disk>(disk: &D, wal_dir: &Path) -> Result<Option<D::File>, BootError> {
+///
+/// # Errors
+/// Another process has the WAL open, or the disk failed.
+pub async fn lock_log<D: Disk>(disk: &D, wal_dir: &Path) -> Result<Option<D::File>, BootError> {
     let Some(last) = wal::names(disk, wal_dir).await?.last().copied() else { return Ok(None) };
     let path = wal_dir.join(last.to_string());
     let file = disk.open(&path, Access::Write).await.map_err(Fault::disk("open", &path))?;

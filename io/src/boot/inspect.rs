@@ -53,6 +53,12 @@ impl MemberPaths {
         self.member().join("lmdb.tmp")
     }
 
+    /// Our previous store, while the database of an etcd that ran after it is imported.
+    #[must_use]
+    pub fn stale_store(&self) -> PathBuf {
+        self.member().join("lmdb.stale")
+    }
+
     /// The key index, from a clean stop to the next start.
     #[must_use]
     pub fn key_index(&self) -> PathBuf {

@@ -27,3 +27,5 @@ pub(crate) mod received;
 pub mod refusal;
 pub mod start_counters;
 pub mod url;
+
+pub use self::import::{lock_log, rollback};

@@ -48,6 +48,8 @@ pub enum Import {
     Whole,
     /// The store is there, whole and unused; names have to be set right.
     Finish,
+    /// There are two stores. Their contents decide which one counts.
+    Again,
 }
 
 /// The facts of a new cluster.
@@ -177,6 +179,7 @@ fn on_member(member: &MemberDir, asked: &StartOptions, notices: &mut Vec<StartWa
     use Presence::{Absent, Present};
     match (member.log, member.store, member.etcd_store) {
         (Present, Present, _) if member.import_marker == Present => Ok(Plan::Import(Import::Finish)),
+        (Present, Present, Present) if member.inner_log == Absent => Ok(Plan::Import(Import::Again)),
         (_, Present, Present) => Err(StartRefusal::TwoStores),
         (Absent, ..) if member.inner_log == Present => Err(StartRefusal::LogInside),
         // Only a store of ours, which has run with the log that was named, says which of them counts.

@@ -146,7 +146,7 @@ fn directories_decide() {
         (member(false, true, false), text("refuse damaged_dir: data directory holds a store (member/lmdb) but no log")),
         (member(true, false, true), text("import Whole")),
         (member(false, false, true), text(etcd_without_log)),
-        (member(true, true, true), text(two_stores)),
+        (member(true, true, true), text("import Again")),
         (member(false, true, true), text(two_stores)),
         (unfinished(true, true), text("import Finish")),
         (unfinished(true, false), text("import Finish")),

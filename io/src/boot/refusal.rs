@@ -170,7 +170,7 @@ impl StartRefusal {
                 "was etcd started with --wal-dir? Give the same one; this directory is left untouched".to_owned()
             }
             Self::TwoStores => {
-                "etcd has probably run here after detcd; move one of the stores away only if you know which is newer".to_owned()
+                "member/snap/db is not a database that etcd left on this WAL; move it away, or restore it with detcdutl snapshot restore".to_owned()
             }
             Self::TwoLogs => {
                 "a directory that was restored comes with its own log, and the one in --wal-dir is that of before: move that one away, and move the files of member/wal to --wal-dir, or start without --wal-dir".to_owned()

@@ -122,6 +122,11 @@ pub trait Backend: Clone + Send + Sync + 'static {
         async { Ok(false) }
     }
 
+    /// How many reads, snapshots and commits use the store at this moment, if the backend counts them.
+    fn open_transactions(&self) -> usize {
+        0
+    }
+
     /// The size after the last commit.
     fn size(&self) -> impl Future<Output = Result<Size, Fault>> + Send;
 

@@ -4,14 +4,14 @@ use std::io::ErrorKind;
 use std::ops::Bound;
 use std::path::Path;
 
-use detcd_io::bbolt::read::Reader;
-use detcd_io::disk::{Access, Disk, File};
-use detcd_io::fault::Fault;
-use detcd_io::store::backend::{Backend, Frozen, Slice, Visit};
-use detcd_io::store::buckets::Bucket;
-use detcd_io::store::export::Export;
-use detcd_io::store::leases::{decode_lease, encode_lease};
-use detcd_io::store::online_copy::Chunk;
+use crate::bbolt::read::Reader;
+use crate::disk::{Access, Disk, File};
+use crate::fault::Fault;
+use crate::store::backend::{Backend, Frozen, Slice, Visit};
+use crate::store::buckets::Bucket;
+use crate::store::export::Export;
+use crate::store::leases::{decode_lease, encode_lease};
+use crate::store::online_copy::Chunk;
 
 /// What of a store is read before it is written.
 const CHUNK: Chunk = Chunk { rows: usize::MAX, bytes: COPY_BYTES };
@@ -99,7 +99,7 @@ fn digest_of(store: &impl Frozen) -> Result<Digest, Fault> {
 }
 
 /// What is called for a row: the table, the key and the value.
-pub type OnRow<'a> = dyn FnMut(&[u8], &[u8], &[u8]) -> Result<(), String> + 'a;
+pub type OnRow<'a> = dyn FnMut(&[u8], &[u8], &[u8]) -> Result<(), String> + Send + 'a;
 
 /// Reads a bbolt file to its end. Returns its length by its own account, and what is in it.
 ///

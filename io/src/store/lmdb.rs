@@ -139,6 +139,11 @@ impl Backend for Lmdb {
         self.generation().release_reserve()
     }
 
+    fn open_transactions(&self) -> usize {
+        // Each holds a reference, as do the store itself and this call.
+        Arc::strong_count(&self.generation()).saturating_sub(2)
+    }
+
     async fn size(&self) -> Result<Size, Fault> {
         self.generation().size()
     }

@@ -13,6 +13,7 @@ pub mod buckets;
 pub mod compaction;
 pub(crate) mod crc;
 mod cursor;
+pub mod database;
 pub mod export;
 pub mod export_stream;
 pub mod hash;

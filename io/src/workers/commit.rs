@@ -220,9 +220,8 @@ impl<B: Backend, D: Disk> Committer<B, D> {
         match job {
             Job::Commit(batch) => self.commit(batch).await,
             Job::Snapshot(file) => {
-                let began = Instant::now();
                 let index = file.mark.index;
-                match snap::save(&self.disk, &self.places.paths.snap(), &file).await {
+                match snap::save_timed(&self.disk, &self.places.paths.snap(), &file, &self.stats).await {
                     Err(fault) if fault.is_no_room() => {
                         if !std::mem::replace(&mut self.space.has_snap_failed, true) {
                             tracing::warn!(%fault, "failed to write a .snap file; retrying after the next commit");
@@ -232,7 +231,6 @@ impl<B: Backend, D: Disk> Committer<B, D> {
                     saved => saved?,
                 }
                 self.space.has_snap_failed = false;
-                self.stats.snap.observe(began.elapsed());
                 Ok(Some(Completion::Snapshotted { index }))
             }
             Job::Purge { mark } => {

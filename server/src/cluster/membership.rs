@@ -169,7 +169,7 @@ impl<B: Backend> ServerContext<B> {
             () = self.deposed() => Ok(self.transferee()),
         };
         match moved {
-            Ok(Ok(to)) => tracing::info!(to = %to, "leadership was handed over"),
+            Ok(Ok(to)) => tracing::info!(to = %to, hint = "leadership was handed over", "leadership transfer finished"),
             Ok(Err(status)) => tracing::warn!(%status, "leadership was not handed over"),
             Err(_) => tracing::warn!("leadership was not handed over in time"),
         }

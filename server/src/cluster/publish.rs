@@ -1,7 +1,7 @@
 //! What a member tells its cluster after a start: its name and client URLs, and, once, the cluster's version.
 //!
 //! Both go through the log like any request, in etcd's order. Clients are served only after the attributes are applied,
-//! unless a full disk prevents that.
+//! unless a full disk prevents that. A member's first start also waits for the version and for its peers.
 
 use std::time::Duration;
 
@@ -33,8 +33,41 @@ const REASONS_MAX: usize = 8;
 /// The pause between two looks for the first leader, for which the member's clients wait.
 const LEADER_POLL: Duration = Duration::from_millis(10);
 
+/// Short, because every first start waits for it.
+const SETTLED_POLL: Duration = Duration::from_millis(1);
+
 /// Returns when the member may serve clients.
 pub async fn publish<B: Backend>(member: &ServerContext<B>, client_urls: &[String]) {
+    let is_first_start = !has_published(member) || member.store().membership().cluster_version().is_none();
+    publish_unless_full(member, client_urls).await;
+    let deciding = member.clone();
+    tokio::spawn(async move { decide_versions(&deciding).await });
+    if is_first_start {
+        // A peer that has died since it published must not keep this member from serving.
+        let _ = tokio::time::timeout(member.limits().leader_loss, settled(member)).await;
+    }
+}
+
+fn has_published<B: Backend>(member: &ServerContext<B>) -> bool {
+    member.store().membership().get(member.identity().member).is_some_and(|own| !own.name.is_empty())
+}
+
+/// Returns once the cluster has a version, and every started peer is connected.
+///
+/// Scripts read `/version` as soon as members are ready, and add a member five seconds later, which requires
+/// connections of that age.
+async fn settled<B: Backend>(member: &ServerContext<B>) {
+    let is_settled = || {
+        let membership = member.store().membership();
+        let mut started = membership.iter().filter(|peer| !peer.name.is_empty() && peer.id != member.identity().member);
+        membership.cluster_version().is_some() && started.all(|peer| member.transport().active_since(peer.id).is_some())
+    };
+    while !is_settled() {
+        tokio::time::sleep(SETTLED_POLL).await;
+    }
+}
+
+async fn publish_unless_full<B: Backend>(member: &ServerContext<B>, client_urls: &[String]) {
     tokio::select! {
         biased;
         () = publish_attributes(member, client_urls) => return,
@@ -60,7 +93,7 @@ async fn blocked_by_full_disk<B: Backend>(member: &ServerContext<B>) {
             continue;
         }
         // A new member's store may still lack the cluster's users and permissions.
-        if member.store().membership().get(member.identity().member).is_none_or(|own| own.name.is_empty()) {
+        if !has_published(member) {
             continue;
         }
         // A follower that cannot store the leader's newest entries never passes the barrier.
@@ -86,11 +119,12 @@ async fn publish_attributes<B: Backend>(member: &ServerContext<B>, client_urls: 
     loop {
         tokio::select! {
             biased;
-            () = until_applied(member, Field::ClusterMemberAttrSet, &set) => return,
+            () = until_applied(member, Field::ClusterMemberAttrSet, &set) => break,
             // Its entry may be in that store, and then is never applied here.
             () = member.store().next_installed() => {}
         }
     }
+    tracing::info!("local-member-id" = %member.identity().member, "published local member to cluster through raft");
 }
 
 /// Keeps the cluster's version at what its oldest member speaks, while this member leads: at once where there is nobody to ask, otherwise every few seconds, as etcd does.
@@ -104,6 +138,11 @@ pub async fn decide_versions<B: Backend>(member: &ServerContext<B>) {
             let set = membershippb::ClusterVersionSetRequest { ver: version.to_string() };
             if let Err(status) = member.propose(&Caller::MEMBER, Field::ClusterVersionSet, &set).await {
                 tracing::warn!(%status, "the cluster's version was not set; trying again");
+            } else {
+                tracing::info!(
+                    "cluster-version" = format!("{}.{}", version.major, version.minor),
+                    "cluster version is updated"
+                );
             }
         }
         let patience = if member.store().membership().cluster_version().is_none() { AGAIN } else { VERSION_PAUSE };

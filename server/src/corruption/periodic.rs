@@ -144,6 +144,10 @@ impl<B: Backend> Comparer<B> {
         match judge(hashes::seen_here(own_id, own), others, members) {
             Verdict::Same(compared) => {
                 tracing::info!(comparison = ?self.comparison, revision = own.revision, compared, members, "members hold the same data");
+                if matches!(self.comparison, Comparison::Compactions) {
+                    // etcd's message, which scripts wait for.
+                    tracing::info!("finished compaction hash check");
+                }
                 if compared == members {
                     self.member.counters().corruption.set(&[], 0);
                 }

@@ -12,7 +12,7 @@ pub async fn run<B: Backend>(member: ServerContext<B>, free_bytes_min: u64) {
     let size = member.store().size();
     let free_bytes = size.allocated.saturating_sub(size.in_use);
     if free_bytes < free_bytes_min {
-        tracing::info!(free_bytes, free_bytes_min, "skipping defragmentation");
+        tracing::info!(free_bytes, free_bytes_min, "Skipping defragmentation");
         return;
     }
     tracing::info!(free_bytes, free_bytes_min, "defragmenting");

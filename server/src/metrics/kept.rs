@@ -32,6 +32,10 @@ pub(super) fn add_written(out: &mut Families, DiskStats { log, commits, skips_fs
     out.gauge(name, help, load(&commits.defragmenting) as f64);
     let (name, help) = ("etcd_debugging_snap_save_total_duration_seconds", "Time to make one snapshot file durable.");
     out.histogram(name, help, SECONDS, &commits.snap);
+    let (name, help) = ("etcd_debugging_snap_save_marshalling_duration_seconds", "Time to encode one snapshot file.");
+    out.histogram(name, help, SECONDS, &commits.snap_encode);
+    let (name, help) = ("etcd_snap_fsync_duration_seconds", "Time to write and fsync one snapshot file.");
+    out.histogram(name, help, SECONDS, &commits.snap_sync);
 }
 
 /// The store: what is in it, and what was done to it.
@@ -42,6 +46,8 @@ pub(super) fn add_store<B: Backend>(out: &mut Families, member: &ServerContext<B
     let help = "1 while the reserve for a full disk is used up and the member waits for space, else 0.";
     out.gauge("etcd_disk_reserve_exhausted", help, f64::from(u8::from(gauges.waits_for_space())));
     let store = member.store();
+    let help = "Open transactions of the store, including a commit in progress.";
+    out.gauge("etcd_mvcc_db_open_read_transactions", help, store.backend().open_transactions() as f64);
     let membership = store.membership();
     let mut series =
         out.gauges("etcd_network_known_peers", "1 for each member that this one knows, 0 for removed ones.");

@@ -127,16 +127,16 @@ mod tests {
     #[test]
     fn versions_come_before_the_cluster_and_nonsense_before_both() {
         let check = |version, least, cluster| check(&headers(version, least, cluster), 0xab);
-        assert_eq!(check("3.7.4", "3.0.0", "ab"), Ok(()));
+        assert_eq!(check("3.7.5", "3.0.0", "ab"), Ok(()));
         assert_eq!(check("3.0.0-rc.1+build", "3.7.9", "ab"), Ok(()));
         assert_eq!(check("4.0.0", "absent", "ab"), Ok(()));
         assert_eq!(check("2.3.8", "2.0.0", "0"), Err(HandshakeError::Incompatible));
         assert_eq!(check("absent", "absent", "ab"), Err(HandshakeError::Incompatible));
         assert_eq!(check("3.8.0", "3.8.0", "0"), Err(HandshakeError::Incompatible));
-        assert_eq!(check("3.7.4", "3.0.0", "0ab"), Err(HandshakeError::OtherCluster));
-        assert_eq!(check("3.7.4", "3.0.0", "AB"), Err(HandshakeError::OtherCluster));
-        assert_eq!(check("3.7.4", "3.0.0", "absent"), Err(HandshakeError::OtherCluster));
-        for nonsense in ["3.7", "3.7.4.1", "v3.7.4", "3.7.x", "3.7.4-é", "3.-1.0", "3.7.4-a_b"] {
+        assert_eq!(check("3.7.5", "3.0.0", "0ab"), Err(HandshakeError::OtherCluster));
+        assert_eq!(check("3.7.5", "3.0.0", "AB"), Err(HandshakeError::OtherCluster));
+        assert_eq!(check("3.7.5", "3.0.0", "absent"), Err(HandshakeError::OtherCluster));
+        for nonsense in ["3.7", "3.7.5.1", "v3.7.5", "3.7.x", "3.7.5-é", "3.-1.0", "3.7.5-a_b"] {
             assert_eq!(check(nonsense, "3.0.0", "0"), Err(HandshakeError::Nonsense), "{nonsense}");
             assert_eq!(check("2.0.0", nonsense, "0"), Err(HandshakeError::Nonsense), "{nonsense}");
         }

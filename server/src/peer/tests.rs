@@ -314,7 +314,7 @@ async fn answer_to(talker: &Talker, request: &[u8]) -> String {
     String::from_utf8_lossy(&answer).into_owned()
 }
 
-const INTRODUCTION: &str = "Host: h\r\nX-Server-From: 2\r\nX-Server-Version: 3.7.4\r\nX-Min-Cluster-Version: 3.0.0\r\n\
+const INTRODUCTION: &str = "Host: h\r\nX-Server-From: 2\r\nX-Server-Version: 3.7.5\r\nX-Min-Cluster-Version: 3.0.0\r\n\
                             X-Etcd-Cluster-ID: 1000\r\nX-Raft-To: 1\r\nConnection: close\r\n";
 
 fn request(line: &str, headers: &str, body: &[u8]) -> Vec<u8> {
@@ -342,7 +342,7 @@ async fn requests_are_refused_in_etcds_order_and_words() {
     a.directory.set([a.id, b.id], [MemberId(4)]);
     let with = |from: &str, to: &str| INTRODUCTION.replace(from, to);
     let other_cluster = with("1000", "1001");
-    let both_wrong = with("1000", "1001").replace("3.7.4", "2.3.0");
+    let both_wrong = with("1000", "1001").replace("3.7.5", "2.3.0");
     let not_to = with("X-Raft-To: 1", "X-Raft-To: 01");
     let cases: &[(&str, &str, u16, &str)] = &[
         ("POST /raft/stream/msgapp/2", "Host: h\r\nConnection: close\r\n", 405, "Method Not Allowed"),
@@ -372,10 +372,10 @@ async fn requests_are_refused_in_etcds_order_and_words() {
         let is_signed = answer.contains("X-Etcd-Cluster-Id: 1000\r\n");
         assert_eq!(is_signed, ![405, 307].contains(status) && *line != "GET /raft/", "{line}: {answer}");
         let is_stream = line.starts_with("GET /raft/stream/");
-        assert_eq!(answer.contains("X-Server-Version: 3.7.4\r\n"), is_stream, "{line}: {answer}");
+        assert_eq!(answer.contains("X-Server-Version: 3.7.5\r\n"), is_stream, "{line}: {answer}");
     }
     // A version that is none: not a word.
-    assert_eq!(answer_to(&a, &request("POST /raft", &with("3.7.4", "3.7"), b"")).await, "");
+    assert_eq!(answer_to(&a, &request("POST /raft", &with("3.7.5", "3.7"), b"")).await, "");
     let probe = answer_to(&a, &request("DELETE /raft/probing", "Host: h\r\nConnection: close\r\n", b"")).await;
     assert!(verdict(&probe).1.starts_with("{\"OK\":true,\"Now\":\"20"), "{probe}");
 }
@@ -500,7 +500,7 @@ async fn a_stream_that_lies_is_opened_anew() {
     let address = listener.local_addr().unwrap().to_string();
     a.directory.set([a.id, MemberId(2)], []);
     a.network.set_peers(&[Peer { id: MemberId(2), urls: vec![format!("http://{address}")] }]);
-    let head = "HTTP/1.1 200 OK\r\nX-Server-Version: 3.7.4\r\n\r\n";
+    let head = "HTTP/1.1 200 OK\r\nX-Server-Version: 3.7.5\r\n\r\n";
     let mut sound = BytesMut::new();
     let message = codec::wire(MemberId(2), MemberId(1), &granted(8)).encode_to_vec();
     sound.put_u64(message.len() as u64);

@@ -10,5 +10,7 @@ pub(crate) mod priority;
 pub(crate) mod revision_times;
 pub(crate) mod run;
 pub(crate) mod signals;
+mod snap_note;
+mod start_lines;
 pub(crate) mod systemd;
 pub(crate) mod worker_threads;

@@ -57,6 +57,8 @@ use crate::process::one_worker::{Bell, on_one_worker};
 use crate::process::priority;
 use crate::process::revision_times;
 use crate::process::signals::Told;
+use crate::process::snap_note;
+use crate::process::start_lines;
 use crate::process::systemd::{ServiceManager, Stage};
 use crate::process::worker_threads::{Activity, Workers, run_alone, run_without_timers};
 use crate::traces::Tracer;
@@ -135,6 +137,7 @@ pub(crate) fn run(config: &Config, told: &Told, info: &ProcessInfo) -> Result<En
     }
     tell_notices(&booted, &info.log);
     check_mode(&config.data.places.data_dir);
+    snap_note::write(&config.data.places.snap());
     allocator::give_back();
     manager.enter(Stage::Starting("waiting for more than half of the voters"));
     let _living = told.living();
@@ -268,6 +271,7 @@ async fn live_on(
     (counters, began): (Counters, Instant),
 ) -> Result<(Ended<c_int>, Vec<JoinHandle<()>>), Failure> {
     let Ports { clients, monitors, peers, starting, closing_peers, places, dialer } = ports;
+    start_lines::starting(config, booted.metadata);
     let memory = MemoryBudget::new(config.limits.memory);
     let (network, receiver, line) = network(config, &booted, &dialer, memory.clone());
     let surroundings = Surroundings {
@@ -443,6 +447,7 @@ impl Process<'_> {
         self.counters.change(|journal| journal.on_ready(seconds));
         self.metrics.ready(seconds);
         tracing::info!(urls = url::join(&self.config.urls.listen_client), "ready to serve client requests");
+        start_lines::serving(self.config);
     }
 }
 

@@ -179,7 +179,7 @@ async fn only_grpc_reaches_the_services() {
         let request = http::Request::builder().method(method).uri(path).header("content-type", kind);
         tower::ServiceExt::oneshot(channel.clone(), request.body(body).unwrap())
     };
-    // The responses are those of etcd 3.7.4.
+    // The responses are those of etcd 3.7.5.
     for method in ["GET", "PUT", "DELETE", "OPTIONS"] {
         let response = send(method, "/etcdserverpb.KV/Put", "application/grpc").await.unwrap();
         assert_eq!(response.status(), 405, "{method}");
@@ -219,7 +219,7 @@ async fn http_answers_as_etcd_does() {
     for port in [home.client_port, home.peer_port] {
         let answer = home.get(port, "/version");
         assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
-        assert!(answer.ends_with(r#"{"etcdserver":"3.7.4","etcdcluster":"3.7.0","storage":"3.7.0"}"#), "{answer}");
+        assert!(answer.ends_with(r#"{"etcdserver":"3.7.5","etcdcluster":"3.7.0","storage":"3.7.0"}"#), "{answer}");
     }
     assert!(home.get(home.client_port, "/health").ends_with("\r\n\r\n{\"health\":\"true\",\"reason\":\"\"}"));
     assert!(home.get(home.client_port, "/livez").ends_with("\r\n\r\nok\n"));

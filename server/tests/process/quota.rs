@@ -98,7 +98,7 @@ async fn refused_twice(home: &Home, client: &mut KvClient<Channel>) -> Vec<(Code
     refused.map(|refused| refused.map_err(|refused| (refused.code(), refused.message().to_owned())).unwrap_err()).into()
 }
 
-/// As the real etcd 3.7.4 answered them: a store without room comes before what is wrong with a request, an alarm alone behind it.
+/// As the real etcd 3.7.5 answered them: a store without room comes before what is wrong with a request, an alarm alone behind it.
 #[tokio::test]
 async fn requests_that_are_invalid_besides_get_etcds_errors() {
     let no_space = (Code::ResourceExhausted, NO_SPACE.to_owned());

@@ -136,5 +136,5 @@ async fn two_stores_are_told_with_what_to_do() {
     fs::copy(etcd, home.data_dir().join("member/snap/db")).unwrap();
     let (error, hint) = refusal(&home, home.spawn());
     assert!(error.contains("two stores: member/lmdb of detcd and member/snap/db of etcd"), "{error}");
-    assert!(hint.contains("move one of the stores away"), "{hint}");
+    assert!(hint.contains("move it away, or restore it"), "{hint}");
 }

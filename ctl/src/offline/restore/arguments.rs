@@ -124,7 +124,13 @@ impl RestoreArguments {
             (restore.run(patience)?.max(1), restore.cluster.member, restore.cluster.cluster.0);
         let directory = restore.places.data_dir.display();
         // etcdutl has nothing on stdout either.
-        note(format!("restored revision {revision} to {directory}: member {member} of cluster {cluster:x}"));
+        // Scripts wait for its messages "added member" and "restored snapshot".
+        for founder in &restore.cluster.founders {
+            note(format!("added member {}", founder.id));
+        }
+        note(format!(
+            "restored snapshot at revision {revision} to {directory}: member {member} of cluster {cluster:x}"
+        ));
         Ok(())
     }
 

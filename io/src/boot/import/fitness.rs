@@ -32,7 +32,7 @@ pub(super) async fn choose<D: Disk>(disk: &D, places: &MemberPaths) -> Result<So
     Ok(source)
 }
 
-async fn newest_mark<D: Disk>(disk: &D, places: &MemberPaths) -> Result<LogPosition, BootError> {
+pub(super) async fn newest_mark<D: Disk>(disk: &D, places: &MemberPaths) -> Result<LogPosition, BootError> {
     let marks = wal::marks(disk, &places.wal_dir).await?;
     Ok(marks.last().map_or(LogPosition::ZERO, |marked| marked.mark))
 }
