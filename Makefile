@@ -51,7 +51,7 @@ KV_BUGS = ReadBeforeReplay ReportBeforeSync RowsBeforeIndex OwnMatchAtAppend Ser
 KV_BUGS_BETWEEN = ReadWithoutQuorum
 KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2 --overrides trouble=50 --history target/sim/mutants/$(2) --only-broken | grep -E '^[0-9]+ passed' || true
 
-.PHONY: build programs run cluster install package install-test deploy-test upgrade-drill alert-test alert-drill memory-drill check test sim report-check sim-test sim-coverage crash-images mutants model model-larger kills full-disks explore fuzz fuzz-coverage corpus conformance same-answers conformance-test clients second-opinion second-opinion-mutants bench bench-smoke start-times fix
+.PHONY: build programs run cluster install package install-test deploy-test upgrade-drill alert-test alert-drill memory-drill upstream-tests check test sim report-check sim-test sim-coverage crash-images mutants model model-larger kills full-disks explore fuzz fuzz-coverage corpus conformance same-answers conformance-test clients second-opinion second-opinion-mutants bench bench-smoke start-times fix
 
 # GUIDED=1, also for the verbs that build first, makes a detcd that takes less CPU, for two more builds of it (bench/guided.sh; needs llvm-tools).
 build:
@@ -107,6 +107,10 @@ alert-drill: build alert-test
 # SCALE multiplies their size and leaves etcd out, which would be OOM-killed. ONLY chooses a scenario.
 memory-drill: build
 	cd tests/conformance && go run ./cmd/drill memory -detcd $(RELEASE)/detcd $(if $(SCALE),-scale $(SCALE) -with-etcd=false) $(if $(ONLY),-only $(ONLY))
+
+# etcd's own end-to-end tests against our programs (needs Go, unshare and ip): docs/upstream-tests.md. ONLY is a regular expression.
+upstream-tests: build
+	cd tests/conformance && go run ./cmd/drill upstream -detcd $(RELEASE)/detcd $(if $(ONLY),-only '$(ONLY)')
 
 # All that needs only Rust and a C compiler.
 test:
@@ -188,7 +192,7 @@ second-opinion-mutants:
 	for bug in $(KV_BUGS); do $(call KV_BUG,engine,$$bug,6); done; for bug in $(KV_BUGS_BETWEEN); do $(call KV_BUG,cluster,$$bug,90); done
 	cd tests/conformance && go run ./cmd/secondopinion -bugs $(KV_BUGS:%=../../target/sim/mutants/%) $(KV_BUGS_BETWEEN:%=../../target/sim/mutants/%)
 
-# detcd against the real etcd 3.7.4 (needs Go), and the second opinion on simulated histories. The one waits, the other computes: both at once.
+# detcd against the real etcd 3.7.5 (needs Go), and the second opinion on simulated histories. The one waits, the other computes: both at once.
 conformance:
 	$(MAKE) --no-print-directory -j 2 same-answers second-opinion
 

@@ -5,6 +5,7 @@
 //	conformance monitor [flags]          metrics, health checks and variables
 //	conformance addresses [flags]        what each address serves, and to whom
 //	conformance starts [flags]           what comes of flags, variables and files
+//	conformance dropin [flags]           clients, start lines, runbooks, rollback and maintenance
 //	conformance signals [flags]          what signals do
 //	conformance quota [flags]            requests that are wrong in more than one way
 //	conformance locks [flags]            locks, elections, and the client's package for both
@@ -41,6 +42,7 @@ import (
 
 	"detcd.io/conformance/internal/addresses"
 	"detcd.io/conformance/internal/api"
+	"detcd.io/conformance/internal/dropin"
 	"detcd.io/conformance/internal/files"
 	"detcd.io/conformance/internal/gateway"
 	"detcd.io/conformance/internal/locks"
@@ -62,7 +64,7 @@ const (
 )
 
 // The version of the oracle. go.mod pins it; a binary given by a flag must agree.
-const etcdVersion = "3.7.4"
+const etcdVersion = "3.7.5"
 
 func main() {
 	status := start(os.Args[1:])
@@ -111,7 +113,7 @@ func start(args []string) int {
 
 // alone are comparisons that a word asks for.
 var alone = map[string]comparison{
-	"addresses": addresses.Run, "monitor": monitor.Run, "peers": peers.Run, "starts": starts.Run, "signals": signals.Run, "quota": run.Quota, "locks": locks.Run,
+	"addresses": addresses.Run, "dropin": dropin.Run, "monitor": monitor.Run, "peers": peers.Run, "starts": starts.Run, "signals": signals.Run, "quota": run.Quota, "locks": locks.Run,
 	"packages": packages.Run, "gateway": gateway.Run, "api": api.Run, "handshakes": timeHandshakes,
 }
 

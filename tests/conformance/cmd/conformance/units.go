@@ -13,6 +13,7 @@ import (
 	"detcd.io/conformance/internal/api"
 	"detcd.io/conformance/internal/chains"
 	"detcd.io/conformance/internal/clusters"
+	"detcd.io/conformance/internal/dropin"
 	"detcd.io/conformance/internal/gateway"
 	"detcd.io/conformance/internal/locks"
 	"detcd.io/conformance/internal/mixed"
@@ -55,6 +56,7 @@ func units(ctx context.Context, o options, config run.Config) (all []unit, err e
 		onBoth("certificates", true, compare)
 	}
 	onBoth("starts", o.starts, starts.Run)
+	onBoth("dropin", o.starts, dropin.Run)
 	onBoth("api", o.api, api.Run)
 	onBoth("addresses", o.starts, addresses.Run)
 	for _, story := range when(o.mixed, mixed.Stories()) {

@@ -1,5 +1,5 @@
 // Command drill plays what operators do with real members: upgrades, faults that must raise alerts, and requests
-// that strain memory.
+// that strain memory. It also runs etcd's own tests.
 //
 // It runs in tests/conformance, and builds the real etcd into bin/.
 package main
@@ -25,14 +25,15 @@ type setting struct{ detcd, etcd, dir, only string }
 type drill func(*flag.FlagSet) func(context.Context, setting) error
 
 var drills = map[string]drill{
-	"upgrade": upgradeDrill,
-	"alerts":  alertDrill,
-	"memory":  memoryDrill,
+	"upgrade":  upgradeDrill,
+	"alerts":   alertDrill,
+	"memory":   memoryDrill,
+	"upstream": upstreamDrill,
 }
 
 func main() {
 	if len(os.Args) < 2 || drills[os.Args[1]] == nil {
-		fmt.Fprintln(os.Stderr, "usage: drill upgrade|alerts|memory -detcd PATH [-only NAME] [-keep]")
+		fmt.Fprintln(os.Stderr, "usage: drill upgrade|alerts|memory|upstream -detcd PATH [-only NAME] [-keep]")
 		os.Exit(2)
 	}
 	if err := run(os.Args[1], os.Args[2:]); err != nil {

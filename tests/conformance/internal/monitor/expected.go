@@ -11,9 +11,6 @@ var Missing = []string{
 	"etcd_debugging_store_*",
 	"etcd_debugging_disk_backend_commit_*",
 	"etcd_debugging_server_watch_send_loop_*",
-	"etcd_debugging_snap_save_marshalling_duration_seconds",
-	"etcd_mvcc_db_open_read_transactions",
-	"etcd_snap_fsync_duration_seconds",
 }
 
 // Own are families of detcd that etcd does not have.

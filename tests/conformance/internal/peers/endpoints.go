@@ -29,7 +29,7 @@ type asked struct {
 // introduction is what every member says of itself.
 func introduction(cluster, to string, change ...string) map[string]string {
 	headers := map[string]string{
-		"X-Server-From": "2", "X-Server-Version": "3.7.4", "X-Min-Cluster-Version": "3.0.0",
+		"X-Server-From": "2", "X-Server-Version": "3.7.5", "X-Min-Cluster-Version": "3.0.0",
 		"X-Etcd-Cluster-ID": cluster, "X-Raft-To": to,
 	}
 	for i := 0; i+1 < len(change); i += 2 {

@@ -1,0 +1,109 @@
+// Package dropin plays what etcd's users do with their clients, start lines and runbooks.
+package dropin
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+
+	"detcd.io/conformance/internal/pair"
+	"detcd.io/conformance/internal/process"
+)
+
+// stage is what one case runs on.
+type stage struct {
+	pair.Binaries
+	member *process.Member // not started
+	dir    string
+}
+
+type scenario struct {
+	name string
+	// onEtcdToo proves that the case asks nothing that etcd does not do.
+	onEtcdToo bool
+	play      func(context.Context, stage) error
+}
+
+var scenarios = []scenario{
+	{"authorities", true, authorities},
+	{"gateway chunks", true, gatewayChunks},
+	{"generous start line", true, generousStartLine},
+	{"shared port", true, sharedPort},
+	{"log texts", true, logTexts},
+	{"first start", false, firstStart},
+	{"tools", false, tools},
+	{"tools through a proxy", false, throughProxy},
+	{"rollback", false, rollback},
+	{"rollback without an export", false, rollbackWithoutExport},
+	{"rollback after a downgrade", false, rollbackAfterDowngrade},
+	{"maintenance", false, maintenance},
+}
+
+// Run returns how many cases passed, and what went wrong in the others.
+func Run(ctx context.Context, binaries pair.Binaries, root string) (passed int, differences []string) {
+	for _, one := range scenarios {
+		servers := [][2]string{{"detcd", binaries.Detcd}}
+		if one.onEtcdToo {
+			servers = append(servers, [2]string{"etcd", binaries.Etcd})
+		}
+		for _, server := range servers {
+			if err := one.run(ctx, binaries, server[0], server[1], root); err != nil {
+				differences = append(differences, fmt.Sprintf("%s on %s: %v", one.name, server[0], err))
+			} else {
+				passed++
+			}
+		}
+	}
+	return passed, differences
+}
+
+func (s scenario) run(ctx context.Context, binaries pair.Binaries, name, binary, root string) error {
+	dir, err := os.MkdirTemp(root, "dropin-")
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, 4*time.Minute)
+	defer cancel()
+	member := process.New(name, binary, dir)
+	err = s.play(ctx, stage{binaries, member, dir})
+	member.Kill()
+	if err != nil {
+		return err
+	}
+	return os.RemoveAll(dir)
+}
+
+// withClient calls use with a client of these endpoints.
+func withClient(use func(*clientv3.Client) error, endpoints ...string) error {
+	client, err := clientv3.New(clientv3.Config{Endpoints: endpoints, Logger: zap.NewNop(), MaxCallSendMsgSize: 1 << 30})
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	return use(client)
+}
+
+// tool is detcdctl or detcdutl under etcd's name for it, such as "ctl".
+func (s stage) tool(ctx context.Context, suffix string, words ...string) *exec.Cmd {
+	link := filepath.Join(s.dir, "etcd"+suffix)
+	_ = os.Symlink(s.Detcd+suffix, link) // it may exist; otherwise the command fails
+	command := exec.CommandContext(ctx, link, words...)
+	command.Env = process.CleanEnv()
+	return command
+}
+
+// steps runs them until one fails.
+func steps(all ...func() error) error {
+	for number, step := range all {
+		if err := step(); err != nil {
+			return fmt.Errorf("step %d: %w", number+1, err)
+		}
+	}
+	return nil
+}

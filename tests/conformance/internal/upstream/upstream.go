@@ -1,0 +1,191 @@
+// Package upstream runs etcd's own end-to-end tests against detcd, detcdctl and detcdutl.
+//
+// The tests use fixed ports and leave files and processes behind. So each one gets its own network and PID namespaces
+// and its own working directory, which also lets several run at once.
+package upstream
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+)
+
+// Module is the directory of the Go module that pins the tests.
+const Module = "upstream"
+
+const testsModule = "go.etcd.io/etcd/tests/v3"
+
+// Config says what to run.
+type Config struct {
+	Detcd       string         // with detcdctl and detcdutl beside it
+	LastRelease string         // etcd 3.6
+	Dir         string         // for programs, working directories and logs
+	Only        *regexp.Regexp // matched against names such as e2e/TestCtlV3Put
+	Jobs        int
+	Timeout     time.Duration // per test
+	Exceptions  Exceptions
+}
+
+type test struct{ suite, name string }
+
+func (t test) String() string { return t.suite + "/" + t.name }
+
+type verdict string
+
+const (
+	passed   verdict = "passed"
+	skipped  verdict = "skipped themselves"
+	excepted verdict = "are listed exceptions"
+	failed   verdict = "failed"
+)
+
+// Run runs every test that is no exception, and fails if one of them does.
+func Run(ctx context.Context, config Config) error {
+	if err := prepare(ctx, config); err != nil {
+		return err
+	}
+	var tests []test
+	for _, suite := range []string{"e2e", "common"} {
+		listed, err := build(ctx, config, suite)
+		if err != nil {
+			return err
+		}
+		tests = append(tests, listed...)
+	}
+	if err := config.Exceptions.allExist(tests); err != nil {
+		return err
+	}
+	tests = slices.DeleteFunc(tests, func(t test) bool { return !config.Only.MatchString(t.String()) })
+	if len(tests) == 0 {
+		return fmt.Errorf("no test matches %q", config.Only)
+	}
+	results := runAll(ctx, config, tests)
+	for _, kind := range []verdict{passed, skipped, excepted, failed} {
+		fmt.Println(len(results[kind]), kind)
+	}
+	if len(results[failed]) > 0 {
+		slices.Sort(results[failed])
+		return errors.New(strings.Join(results[failed], " "))
+	}
+	return ctx.Err()
+}
+
+// prepare links our programs under etcd's names, and copies the certificates, which the tests seek in ../fixtures.
+func prepare(ctx context.Context, config Config) error {
+	bin := filepath.Join(config.Dir, "bin")
+	err := os.MkdirAll(bin, 0o755)
+	for _, suffix := range []string{"", "ctl", "utl"} {
+		ours := filepath.Join(filepath.Dir(config.Detcd), "detcd"+suffix)
+		err = errors.Join(err, os.Symlink(ours, filepath.Join(bin, "etcd"+suffix)))
+	}
+	if err = errors.Join(err, os.Symlink(config.LastRelease, filepath.Join(bin, "etcd-last-release"))); err != nil {
+		return err
+	}
+	if _, err := output(ctx, "go", "mod", "download", "-C", Module, testsModule); err != nil {
+		return err
+	}
+	source, err := output(ctx, "go", "list", "-C", Module, "-m", "-f", "{{.Dir}}", testsModule)
+	if err != nil {
+		return err
+	}
+	return os.CopyFS(filepath.Join(config.Dir, "fixtures"), os.DirFS(filepath.Join(strings.TrimSpace(source), "fixtures")))
+}
+
+// build compiles a suite and lists its tests.
+func build(ctx context.Context, config Config, suite string) ([]test, error) {
+	program := program(suite)
+	_, err := output(ctx, "go", "test", "-C", Module, "-c", "-vet=off", "-tags=e2e", "-o", program, testsModule+"/"+suite)
+	if err != nil {
+		return nil, err
+	}
+	names, err := output(ctx, program, "-test.list=^Test", "-bin-dir", filepath.Join(config.Dir, "bin"))
+	var tests []test
+	for name := range strings.FieldsSeq(names) {
+		tests = append(tests, test{suite, name})
+	}
+	return tests, err
+}
+
+// program is kept between runs, so that Go need not link it again.
+func program(suite string) string {
+	path, _ := filepath.Abs(filepath.Join("bin", suite+".test")) // fails only without a working directory
+	return path
+}
+
+func runAll(ctx context.Context, config Config, tests []test) map[verdict][]string {
+	var (
+		results = map[verdict][]string{}
+		lock    sync.Mutex
+		running sync.WaitGroup
+		slots   = make(chan struct{}, config.Jobs)
+	)
+	for _, t := range tests {
+		slots <- struct{}{}
+		if ctx.Err() != nil {
+			break
+		}
+		running.Go(func() {
+			began := time.Now()
+			result := runOne(ctx, config, t)
+			lock.Lock()
+			results[result] = append(results[result], t.String())
+			if result == passed || result == failed {
+				fmt.Printf("%s %s in %.0f s\n", t, result, time.Since(began).Seconds())
+			}
+			lock.Unlock()
+			<-slots
+		})
+	}
+	running.Wait()
+	return results
+}
+
+// runOne keeps the test's output in <suite>-<name>.log if it fails.
+func runOne(ctx context.Context, config Config, t test) verdict {
+	if config.Exceptions.has(t) {
+		return excepted
+	}
+	dir := filepath.Join(config.Dir, t.suite+"-"+t.name)
+	// Short, because tests put Unix sockets into it.
+	temporary, err := os.MkdirTemp("", "t")
+	if err = errors.Join(err, os.Mkdir(dir, 0o755)); err != nil {
+		fmt.Println(t, err)
+		return failed
+	}
+	defer os.RemoveAll(dir)
+	defer os.RemoveAll(temporary)
+	command := exec.CommandContext(ctx, "unshare", "--net", "--pid", "--mount-proc", "--map-root-user", "--kill-child",
+		"sh", "-c", `ip link set lo up && "$@"; exit`, "sh", program(t.suite), "-test.v", "-test.run=^"+t.name+"$",
+		"-test.skip="+config.Exceptions.subtests(t), "-test.timeout="+config.Timeout.String(),
+		"-bin-dir", filepath.Join(config.Dir, "bin"))
+	command.Dir, command.Env = dir, append(os.Environ(), "TMPDIR="+temporary)
+	text, err := command.CombinedOutput()
+	switch {
+	case err != nil:
+		if err := os.WriteFile(dir+".log", fmt.Appendln(text, err), 0o644); err != nil {
+			fmt.Println(t, err)
+		}
+		return failed
+	case strings.Contains(string(text), "--- SKIP: "+t.name+" ("):
+		return skipped
+	}
+	return passed
+}
+
+func output(ctx context.Context, program string, words ...string) (string, error) {
+	command := exec.CommandContext(ctx, program, words...)
+	command.Stderr = os.Stderr
+	text, err := command.Output()
+	if err != nil {
+		return "", fmt.Errorf("%s: %w", command, err)
+	}
+	return string(text), nil
+}
