@@ -257,7 +257,8 @@ mod tests {
             sent.extend(frame(HEADERS, END_STREAM_AND_HEADERS | flags, stream, block));
         }
         let (mut client, server) = tokio::io::duplex(3);
-        tokio::spawn(async move { client.write_all(&sent).await });
+        // The handle keeps the client open: h2 discards requests when the connection ends.
+        let _client = tokio::spawn(async move { (client.write_all(&sent).await, client) });
         let socket = tokio::io::join(AnyAuthority::new(server), tokio::io::sink());
         let (mut connection, mut seen) = (h2::server::handshake(socket).await.unwrap(), Vec::new());
         while seen.len() < blocks.len() {

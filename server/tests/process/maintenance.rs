@@ -80,8 +80,11 @@ async fn a_snapshot_is_etcds_database_file_of_everything_that_was_acknowledged()
     assert_eq!(keys[600].0.last(), Some(&b't'));
     assert!(rows(&file, "meta").await.iter().any(|(key, _)| key == "consistent_index"));
     assert_eq!(rows(&file, "members").await.len(), 1);
-    let left: Vec<_> = std::fs::read_dir(home.data_dir().join("member/snap")).unwrap().collect();
-    assert!(left.is_empty(), "a copy has no name: {left:?}");
+    let left: Vec<_> = std::fs::read_dir(home.data_dir().join("member/snap"))
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name())
+        .collect();
+    assert_eq!(left, ["README"], "a copy has no name");
 }
 
 #[tokio::test]
