@@ -173,7 +173,7 @@ impl StartRefusal {
                 "member/snap/db is not a database that etcd left on this WAL; move it away, or restore it with detcdutl snapshot restore".to_owned()
             }
             Self::TwoLogs => {
-                "a directory that was restored comes with its own log, and the one in --wal-dir is that of before: move that one away, and move the files of member/wal to --wal-dir, or start without --wal-dir".to_owned()
+                "if a server has run with --wal-dir since the directory was restored or exported, move member/wal away. Otherwise the log in --wal-dir is out of date: move that one away, and move the files of member/wal to --wal-dir, or start without --wal-dir".to_owned()
             }
             Self::LogInside => "start without --wal-dir, or move the files of member/wal there first".to_owned(),
             Self::StoreWithoutLog => {
