@@ -1,7 +1,6 @@
 package api
 
 import (
-	"context"
 	"io"
 	"net/http"
 	"strings"
@@ -45,9 +44,9 @@ func notPrimary(v *visit) {
 	v.note("NotPrimary", "/leases", answer{row{codes.Unknown, strings.TrimSpace(string(text))}, map[string]any{"status": response.StatusCode}})
 }
 
-// leaderLost asks followers who do not know yet that their leader hangs. Then the next one is to hand over to it.
+// leaderLost asks followers who do not know yet that their leader hangs.
 func leaderLost(v *visit) {
-	lost, id := v.member, v.id(v.member)
+	lost := v.member
 	if !v.check(v.Lead(v.ctx, lost)) || !v.check(v.Settle(v.ctx)) || !v.check(lost.Signal(syscall.SIGSTOP)) {
 		return
 	}
@@ -60,18 +59,6 @@ func leaderLost(v *visit) {
 	}
 	v.oneGets("LeaderChanged", reads...)
 	v.oneGets("TimeoutDueToLeaderFail", writes...)
-
-	lost.Kill()
-	leader, err := v.Leader(v.ctx)
-	if !v.check(err) {
-		return
-	}
-	v.member = leader
-	var cancel context.CancelFunc
-	v.ctx, cancel = context.WithTimeout(v.ctx, 5*electionTimeout) // a leader gives up after one
-	defer cancel()
-	v.begin(leader, "Maintenance/MoveLeader", `{"targetID":"`+id+`"}`)
-	v.comesTo("ProposalDropped", "KV/Put", key)
 }
 
 // leaderBack loses a write with one of two members, who is back before the write's time is up.

@@ -92,6 +92,7 @@ var never = map[string]string{
 // onlyEtcd are rows that detcd does not have, and when etcd sends them.
 var onlyEtcd = map[string]string{
 	"TimeoutWaitAppliedIndex": "a leader is asked about a lease, and takes more than a second to apply what is committed",
+	"ProposalDropped":         "a proposal comes during a leadership transfer, which detcd waits out",
 	"RaftStopped":             "a proposal comes after Raft has ended and before the server has",
 }
 
