@@ -10,7 +10,7 @@ use detcd_core::ids::{Index, MemberId, Term, Ticket};
 use detcd_core::raft::{EntryKind, Refusal};
 use detcd_core::reply::{Rejected, Reply};
 use tokio::sync::mpsc::error::TrySendError;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use crate::clock::Instant;
 use crate::gauges::Gauges;
@@ -158,7 +158,8 @@ pub struct DriverHandle {
     memory: MemoryBudget,
     /// One permit for each [`QUEUED_UNIT_BYTES`] of payloads that may wait in `asks`.
     queued: Arc<Semaphore>,
-    is_shutting_down: watch::Sender<bool>,
+    /// Has no permits, and is closed at a shutdown. A `watch` channel would wake its waiters in a random order.
+    shutdown: Arc<Semaphore>,
 }
 
 impl DriverHandle {
@@ -170,15 +171,7 @@ impl DriverHandle {
         memory: MemoryBudget,
     ) -> Self {
         let queued = Arc::new(Semaphore::new(queued_units_max(&memory) as usize));
-        Self {
-            asks,
-            urgent,
-            gauges,
-            tickets: Arc::new(tickets),
-            memory,
-            queued,
-            is_shutting_down: watch::Sender::new(false),
-        }
+        Self { asks, urgent, gauges, tickets: Arc::new(tickets), memory, queued, shutdown: Arc::new(Semaphore::new(0)) }
     }
 
     /// The member's memory budget.
@@ -286,15 +279,14 @@ impl DriverHandle {
 
     /// Tells long-lived requests to end. The driver still serves the others.
     pub fn begin_shutdown(&self) {
-        self.is_shutting_down.send_replace(true);
+        self.shutdown.close();
     }
 
     /// Waits until [`Self::begin_shutdown`] is called or the driver is gone.
     pub async fn shutting_down(&self) {
-        let mut receiver = self.is_shutting_down.subscribe();
         tokio::select! {
             biased;
-            _ = receiver.wait_for(|is_shutting_down| *is_shutting_down) => {}
+            _ = self.shutdown.acquire() => {}
             () = self.stopped() => {}
         }
     }
