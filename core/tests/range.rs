@@ -119,9 +119,19 @@ proptest! {
         } else if filters.iter().any(|filter| **filter != 0) || request.max_create_revision != 0 {
             prop_assert_eq!(streamed, Err(Rejected::StreamFilter));
         } else {
-            // The stream ignores the target, also where the keys do not come out sorted by it.
-            let request = RangeRequest { sort_target: SortTarget::Key, ..request };
-            prop_assert_eq!(streamed, history.range(&request));
+            // A sort target orders each chunk, but does not decide which keys are returned.
+            let by_key = history.range(&RangeRequest { sort_target: SortTarget::Key, ..request.clone() });
+            if request.sort_target == SortTarget::Key {
+                prop_assert_eq!(streamed, by_key);
+            } else {
+                let keys = |mut reply: RangeReply| {
+                    reply.kvs.sort_by(|left, right| left.key.cmp(&right.key));
+                    (reply.kvs.into_iter().map(|kv| kv.key).collect::<Vec<_>>(), reply.count, reply.more)
+                };
+                prop_assert_eq!(streamed.map(keys), by_key.map(keys));
+            }
+            let unlimited = RangeRequest { limit: 0, ..request };
+            prop_assert_eq!(stream(&store, &unlimited, &[1000], &slices), history.range(&unlimited));
         }
     }
 }

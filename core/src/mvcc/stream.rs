@@ -12,7 +12,7 @@ use super::key_range::KeyRange;
 use super::range::{Progress, resolve};
 use super::validate;
 use super::view::{KeyAt, KeyValue, ReadPoint, Scan, View};
-use crate::command::RangeRequest;
+use crate::command::{RangeRequest, SortTarget};
 use crate::ids::{LeaseId, Revision};
 use crate::reply::Rejected;
 
@@ -23,6 +23,7 @@ pub struct StreamRead {
     at: Revision,
     revision: i64,
     values: Values,
+    sort_target: SortTarget,
     /// How many results are still allowed.
     left: usize,
     stage: Stage,
@@ -58,6 +59,8 @@ pub struct StreamEnd {
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 enum Values {
     Read,
+    /// Read only to sort by them.
+    SortedBy,
     LeftOut,
 }
 
@@ -94,7 +97,12 @@ impl StreamRead {
             span: KeyRange::parse(&request.key, &request.range_end),
             at,
             revision: point.revision,
-            values: if request.keys_only { Values::LeftOut } else { Values::Read },
+            values: match (request.keys_only, request.sort_target) {
+                (false, _) => Values::Read,
+                (true, SortTarget::Value) => Values::SortedBy,
+                (true, _) => Values::LeftOut,
+            },
+            sort_target: request.sort_target,
             left: if request.limit > 0 { usize::try_from(request.limit).unwrap_or(usize::MAX) } else { usize::MAX },
             stage: if request.count_only { Stage::Counting } else { Stage::Picking(None) },
             after: None,
@@ -175,7 +183,7 @@ impl StreamRead {
             *budget -= 1;
             let KeyAt { key, facts } = &self.picked[self.kvs.len()];
             self.kvs.push(match self.values {
-                Values::Read => view.row(facts.modified)?,
+                Values::Read | Values::SortedBy => view.row(facts.modified)?,
                 Values::LeftOut => KeyValue {
                     key: key.clone(),
                     created: facts.created,
@@ -212,7 +220,18 @@ impl StreamRead {
     }
 
     fn chunk(&mut self) -> StreamChunk {
-        let kvs = core::mem::take(&mut self.kvs);
+        let mut kvs = core::mem::take(&mut self.kvs);
+        // etcd applies a sort target without a sort order to each chunk. Ties stay in key order.
+        match self.sort_target {
+            SortTarget::Key | SortTarget::Unknown(_) => {}
+            SortTarget::Version => kvs.sort_by_key(|kv| kv.version),
+            SortTarget::Create => kvs.sort_by_key(|kv| kv.created),
+            SortTarget::Mod => kvs.sort_by_key(|kv| kv.modified),
+            SortTarget::Value => kvs.sort_by(|left, right| left.value.cmp(&right.value)),
+        }
+        if self.values == Values::SortedBy {
+            kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
+        }
         self.picked.clear();
         self.bytes = 0;
         self.left -= kvs.len();

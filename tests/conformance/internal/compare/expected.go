@@ -45,7 +45,7 @@ func merged(outcome Outcome) *pb.RangeResponse {
 
 // streamsUnsorted holds for a stream without an order but with a target: etcd sorts each
 // chunk by the target and goes on after the chunk's last key, so that it can repeat or
-// skip keys; detcd ignores the target, as the method's documentation says.
+// skip keys; detcd also sorts each chunk, but returns each key once.
 func streamsUnsorted(op script.Op, _, detcd Outcome) bool {
 	request, ok := op.Request.(*pb.RangeRequest)
 	return ok && op.Kind == script.RangeStream && !detcd.Failed() &&
