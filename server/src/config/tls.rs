@@ -19,8 +19,6 @@ pub struct Tls {
     pub peer: PortTls,
     /// What is spoken on both.
     pub protocol: Protocol,
-    /// Whether an expired certificate of this member stops its start.
-    pub refuses_expired: bool,
 }
 
 /// TLS of one port.
@@ -42,6 +40,8 @@ pub struct PortTls {
     pub allowed: Allowed,
     /// Whether a certificate must name the address from which it comes.
     pub compares_address: bool,
+    /// Whether an expired certificate of this member is an error instead of a warning.
+    pub refuses_expired: bool,
 }
 
 /// A certificate and its key.
@@ -203,7 +203,7 @@ pub(super) fn build(settings: &Settings, data_dir: &std::path::Path) -> Tls {
         has_tls13: highest != "TLS1.2",
         cipher_suites: cipher_suites(settings).map(|(spoken, _)| spoken),
     };
-    Tls { client: port(CLIENT), peer, protocol, refuses_expired: settings.switch("strict") }
+    Tls { client: port(CLIENT), peer, protocol }
 }
 
 impl Flags<'_> {
@@ -241,6 +241,7 @@ impl Flags<'_> {
             revoked: self.path(self.names.revoked),
             allowed: if hosts.is_empty() { Allowed::Everybody } else { Allowed::Hosts(hosts.to_vec()) },
             compares_address: false,
+            refuses_expired: self.settings.switch("strict"),
         }
     }
 

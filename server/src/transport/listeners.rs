@@ -17,7 +17,7 @@ use detcd_proto::etcdserverpb::watch_server::WatchServer;
 use detcd_proto::grpc_health_v1::health_server::HealthServer;
 use detcd_proto::v3electionpb::election_server::ElectionServer;
 use detcd_proto::v3lockpb::lock_server::LockServer;
-use detcd_server::config::tls::{Certificate, PortTls as AskedTls};
+use detcd_server::config::tls::PortTls as AskedTls;
 use detcd_server::config::{Config, Sockets, Tls};
 use detcd_server::context::ServerContext;
 use detcd_server::grpc::auth::AuthService;
@@ -30,7 +30,6 @@ use detcd_server::grpc::lease::LeaseService;
 use detcd_server::grpc::lock::LockService;
 use detcd_server::grpc::maintenance::MaintenanceService;
 use detcd_server::grpc::watch::WatchService;
-use detcd_server::tls::files::check_expiry as check_certificate_expiry;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -72,12 +71,11 @@ const CLIENT_ALPN: &[&[u8]] = &[b"h2", b"http/1.1"];
 pub(crate) async fn bind(config: &Config) -> Result<Bound, Failure> {
     let (urls, options) = (&config.urls, &config.sockets);
     let mut connections = Connections::within(descriptors::limit());
-    let Tls { client, peer, protocol, .. } = &options.tls;
+    let Tls { client, peer, protocol } = &options.tls;
     // etcd's members speak HTTP/1.1 with each other, and say nothing of it in the handshake.
     let peer_tls = PortTls::new("peer", peer, protocol, &[]).map_err(Failure::Tls)?;
     peer_tls.check_calls().map_err(Failure::Tls)?;
     let client_tls = PortTls::new("client", client, protocol, CLIENT_ALPN).map_err(Failure::Tls)?;
-    check_expiry(&options.tls)?;
     let (monitors, monitor_places) = bind_monitors(config, &mut connections)?;
     let client_places = Places::new("client", connections.clients, client_tls);
     let peer_places = Places::new("peer", connections.peers, Arc::clone(&peer_tls));
@@ -85,24 +83,6 @@ pub(crate) async fn bind(config: &Config) -> Result<Bound, Failure> {
     let clients = bind_clients(config, &client_places)?;
     let places = [client_places, peer_places].into_iter().chain(monitor_places).collect();
     Ok(Bound { clients, monitors, peers, places, peer_tls })
-}
-
-/// etcd starts with an expired certificate, which may well be unused.
-fn check_expiry(tls: &Tls) -> Result<(), Failure> {
-    let served = [&tls.client.certificate, &tls.peer.certificate].map(|certificate| match certificate {
-        Certificate::Files(files) => Some(files),
-        Certificate::None | Certificate::Generated { .. } => None,
-    });
-    for files in served.into_iter().chain([tls.peer.call_certificate.as_ref()]).flatten() {
-        match check_certificate_expiry(files) {
-            Ok(()) => {}
-            Err(error) if tls.refuses_expired => return Err(Failure::Tls(error)),
-            Err(error) => {
-                tracing::warn!(%error, hint = error.hint.as_str(), "clients and peers will reject a certificate")
-            }
-        }
-    }
-    Ok(())
 }
 
 /// The port for those who watch the member, if it was asked for. It has places of its own, and the certificate that clients are shown.

@@ -221,6 +221,17 @@ fn paths(asked: &asked::PortTls, shown: Option<&KeyFiles>) -> Vec<PathBuf> {
     shown.chain(asked.trusted.clone()).chain(asked.revoked.clone()).collect()
 }
 
+/// etcd starts with an expired certificate, which may well be unused.
+fn check_expiry(own: &KeyFiles, is_strict: bool) -> Result<(), Unusable> {
+    match files::check_expiry(own) {
+        Err(error) if !is_strict => {
+            tracing::warn!(%error, hint = error.hint.as_str(), "clients and peers will reject a certificate");
+            Ok(())
+        }
+        checked => checked,
+    }
+}
+
 fn accepting(
     asked: &asked::PortTls,
     own: &KeyFiles,
@@ -228,6 +239,7 @@ fn accepting(
     alpn: &[&[u8]],
 ) -> Result<Side<ServerConfigs>, Unusable> {
     let identity = files::identity(own)?;
+    check_expiry(own, asked.refuses_expired)?;
     let mut ends = identity.ends;
     let verifier: Arc<dyn ClientCertVerifier> = if asked.asks_for_certificate {
         let (verifier, others) = Verifier::new(asked)?;
@@ -268,6 +280,9 @@ fn calling(
     let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
     let mut config = match shown.map(files::identity).transpose()? {
         Some(identity) => {
+            if let Some(own) = shown {
+                check_expiry(own, asked.refuses_expired)?;
+            }
             ends.extend(identity.ends);
             builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity.certified)))
         }

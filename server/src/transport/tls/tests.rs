@@ -337,6 +337,25 @@ fn files_of_etcd(files: &Files) -> PathBuf {
 }
 
 #[tokio::test]
+async fn strict_mode_refuses_an_expired_certificate_at_startup_and_on_reload() {
+    let (files, ours) = (Files::new(), authority("ours"));
+    let mut params = named("expired", &["localhost"]);
+    params.not_after = rcgen::date_time_ymd(2020, 1, 1);
+    let expired = files.signed_for(params, &ours);
+    for (refuses_expired, subject) in [(false, "CN=expired"), (true, "CN=server")] {
+        let config = asked::PortTls { refuses_expired, ..files.port("server", &ours) };
+        let Certificate::Files(own) = &config.certificate else { unreachable!("it has files") };
+        let server = port(&config, &Protocol::default());
+        fs::copy(&expired.certificate, &own.certificate).unwrap();
+        fs::copy(&expired.key, &own.key).unwrap();
+        let (expiries, is_outdated) = server.state().await;
+        assert!(expiries.iter().any(|expiry| expiry.subject == subject), "{expiries:?}");
+        assert_eq!(is_outdated, refuses_expired);
+        assert_eq!(PortTls::new("tests", &config, &Protocol::default(), &[]).is_err(), refuses_expired);
+    }
+}
+
+#[tokio::test]
 async fn files_are_read_again_and_broken_ones_change_nothing() {
     let (files, ours) = (Files::new(), authority("ours"));
     let (asked, client) = (files.port("server", &ours), files.port("anna", &ours));
