@@ -53,9 +53,10 @@ impl Expected {
         if found == expected {
             return Ok(());
         }
-        Err(refused(
-            path,
-            format!("expected sha256 {expected:x}, got {found:x}: the backup is damaged, take another one"),
-        ))
+        Err(ToolError::Checksum {
+            path: path.to_owned(),
+            expected: format!("{expected:x}"),
+            found: format!("{found:x}"),
+        })
     }
 }

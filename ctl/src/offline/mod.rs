@@ -51,6 +51,16 @@ pub enum ToolError {
         /// Why.
         cause: String,
     },
+    /// A backup does not match its checksum. Scripts match on the start of the text, which is etcdutl's.
+    #[error("expected sha256 {expected}, got {found}: {} is corrupt, use another backup", .path.display())]
+    Checksum {
+        /// The backup.
+        path: PathBuf,
+        /// The checksum at the end of the file, in hexadecimal.
+        expected: String,
+        /// The checksum of the contents.
+        found: String,
+    },
     /// The cluster that is asked for cannot be.
     #[error(transparent)]
     Cluster(#[from] StartRefusal),

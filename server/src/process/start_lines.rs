@@ -15,6 +15,7 @@ pub(super) fn starting(config: &Config, metadata: Metadata) {
         "snapshot-count" = data.snapshot_entries,
         "snapshot-catchup-entries" = data.catch_up_entries,
         "quota-backend-bytes" = config.limits.quota_bytes,
+        "v2-deprecation" = "write-only",
         "memory-budget-bytes" = config.limits.memory.total(),
         "starting an etcd server"
     );

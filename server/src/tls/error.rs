@@ -10,7 +10,10 @@ use x509_parser::time::ASN1Time;
 pub fn describe(error: &io::Error) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
         Some(Error::InvalidCertificate(error)) => format!("invalid peer certificate: {}", certificate(error)),
-        Some(Error::AlertReceived(description)) => format!("received fatal alert: {}", alert(*description)),
+        Some(Error::AlertReceived(description)) => match alert_in_go(*description) {
+            Some(name) => format!("remote error: tls: {name} ({})", alert(*description)),
+            None => format!("received fatal alert: {}", alert(*description)),
+        },
         _ => error.to_string(),
     }
 }
@@ -65,6 +68,7 @@ fn certificate(error: &CertificateError) -> String {
     };
     match error {
         CertificateError::Other(other) => other.0.to_string(),
+        CertificateError::NotValidForNameContext { presented, .. } => presented.concat(),
         CertificateError::UnknownIssuer => "certificate signed by unknown authority".to_owned(),
         CertificateError::Revoked => "a certificate of the chain is revoked".to_owned(),
         CertificateError::ExpiredContext { not_after, .. } => {

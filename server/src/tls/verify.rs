@@ -37,11 +37,20 @@ pub struct Verifier {
 
 /// A valid certificate without an allowed name.
 #[derive(Debug, thiserror::Error)]
-pub enum NotAllowed {
+enum NotAllowed {
     #[error("client certificate authentication failed: the common name {0:?} is not allowed")]
     CommonName(String),
     #[error("client certificate authentication failed: none of the certificate's hosts [{0}] is allowed")]
     Hosts(String),
+}
+
+/// Go sends the alert `bad_certificate` here, and scripts wait for its text. Of the errors for which rustls sends that
+/// alert, only this one can carry a message. The verifier uses it for nothing else.
+impl From<NotAllowed> for Error {
+    fn from(error: NotAllowed) -> Self {
+        let expected = ServerName::from(std::net::Ipv4Addr::UNSPECIFIED);
+        CertificateError::NotValidForNameContext { expected, presented: vec![error.to_string()] }.into()
+    }
 }
 
 /// A valid server certificate for other hosts.
@@ -117,10 +126,10 @@ impl Verifier {
         }
         match &self.allowed {
             Allowed::Names(names) if !names.contains(&leaf.subject.common_name) => {
-                Err(other(NotAllowed::CommonName(leaf.subject.common_name)))
+                Err(NotAllowed::CommonName(leaf.subject.common_name).into())
             }
             Allowed::Hosts(hosts) if !hosts.iter().any(|host| leaf.is_valid_for(host)) => {
-                Err(other(NotAllowed::Hosts(leaf.hosts())))
+                Err(NotAllowed::Hosts(leaf.hosts()).into())
             }
             Allowed::Everybody | Allowed::Names(_) | Allowed::Hosts(_) => Ok(leaf),
         }

@@ -8,7 +8,6 @@ use std::sync::{Mutex, PoisonError};
 use detcd_io::stats::add;
 use detcd_server::log::repeats::Repeats;
 use detcd_server::tls::error::{as_in_go, describe};
-use detcd_server::tls::verify::NotAllowed;
 use rustls::{CertificateError, Error};
 
 use super::address::Elsewhere;
@@ -87,7 +86,7 @@ fn cause(error: &io::Error) -> &'static str {
             CertificateError::UnknownIssuer => "unknown authority",
             CertificateError::Expired | CertificateError::ExpiredContext { .. } => "expired",
             CertificateError::Revoked => "revoked",
-            CertificateError::Other(other) if other.0.is::<NotAllowed>() => "not allowed",
+            CertificateError::NotValidForNameContext { .. } => "not allowed",
             _ => "other certificate error",
         },
         Some(Error::AlertReceived(_)) => "refused by the client",
