@@ -352,6 +352,7 @@ impl<B: Backend> Durability<B> {
         let wanted = operations >= self.settings.batch_operations
             || due <= now
             || !self.flushes.open.is_empty()
+            || self.reaches_snapshot_count(pending.index)
             || !self.has_room_to_apply();
         if committing {
             self.batching = Batching::Due(due.max(now + self.settings.batch_interval));
@@ -368,6 +369,12 @@ impl<B: Backend> Durability<B> {
             self.try_job(Job::Commit(batch))?;
         }
         Ok(())
+    }
+
+    /// Whether `index` is the first one beyond `--snapshot-count`. Committing there puts the snapshot where etcd's is.
+    fn reaches_snapshot_count(&self, index: Index) -> bool {
+        let MarkState::At(last) = self.marking.state else { return false };
+        last < index && index.distance_from(last) - 1 == self.settings.snapshot_entries
     }
 
     /// Starts a log snapshot if enough was applied since the last one. The store is durable at `applied`.

@@ -27,6 +27,9 @@ use crate::workers::defragment::Defragmenter;
 /// How long a batch waits between two attempts on a full disk.
 const NO_ROOM_PAUSE: Duration = Duration::from_millis(500);
 
+/// How long excess `.snap` files stay. etcd purges at this interval, and backup scripts may still be reading one.
+const SNAP_PURGE_DELAY: Duration = Duration::from_secs(30);
+
 /// What the driver asks for.
 #[derive(Debug)]
 pub enum Job {
@@ -102,6 +105,8 @@ pub struct Committer<B, D: Disk> {
     purging: Option<Index>,
     /// The file of the log that was removed last, and when the next piece of its room is given back.
     leaving: Option<(Instant, Shrinking<D::File>)>,
+    /// When to purge `.snap` files.
+    snap_purge_at: Option<Instant>,
     space: StoreSpace,
 }
 
@@ -132,7 +137,19 @@ impl<B: Backend, D: Disk> Committer<B, D> {
         defragmenter: Defragmenter<B>,
     ) -> Self {
         let (stats, space) = Default::default();
-        Self { store, disk, places, jobs, done, defragmenter, stats, purging: None, leaving: None, space }
+        Self {
+            store,
+            disk,
+            places,
+            jobs,
+            done,
+            defragmenter,
+            stats,
+            purging: None,
+            leaving: None,
+            snap_purge_at: None,
+            space,
+        }
     }
 
     /// What is counted.
@@ -157,6 +174,7 @@ impl<B: Backend, D: Disk> Committer<B, D> {
                 () = due(self.space.retry_at) => self.retry().await,
                 () = self.defragmenter.due() => self.defragment().await,
                 () = std::future::ready(()), if self.purging.is_some() => self.purge().await,
+                () = due(self.snap_purge_at) => self.purge_snaps().await,
                 () = due(self.leaving.as_ref().map(|(due, _)| *due)) => {
                     self.shrink().await;
                     continue;
@@ -250,7 +268,7 @@ impl<B: Backend, D: Disk> Committer<B, D> {
         Ok(())
     }
 
-    /// Removes a file of the log, or in the end what is too much of the `.snap` files. Jobs go between.
+    /// Removes one WAL segment, so that jobs can run in between. After the last one, schedules the purge of `.snap` files.
     async fn purge(&mut self) -> Result<Option<Completion>, Fault> {
         let Some(mark) = self.purging else { return Ok(None) };
         if let Some(file) = wal::purge_one(&self.disk, &self.places.paths.wal_dir, self.places.wals_max, mark).await? {
@@ -258,8 +276,14 @@ impl<B: Backend, D: Disk> Committer<B, D> {
             self.leaving = or_at_once(Shrinking::begin_of_log(file).await).map(|file| (Instant::now(), file));
         } else {
             self.purging = None;
-            snap::purge(&self.disk, &self.places.paths.snap(), self.places.snaps_max).await?;
+            self.snap_purge_at.get_or_insert_with(|| Instant::now() + SNAP_PURGE_DELAY);
         }
+        Ok(None)
+    }
+
+    async fn purge_snaps(&mut self) -> Result<Option<Completion>, Fault> {
+        self.snap_purge_at = None;
+        snap::purge(&self.disk, &self.places.paths.snap(), self.places.snaps_max).await?;
         Ok(None)
     }
 
