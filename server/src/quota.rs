@@ -74,7 +74,7 @@ impl<B: Backend> ServerContext<B> {
 
     fn fits(&self, cost: Cost) -> bool {
         let one_more = i64::from(mutated!(QuotaReached));
-        fits(self.store().size().allocated, cost, self.limits().quota_bytes + one_more)
+        fits(self.store().size().for_quota(), cost, self.limits().quota_bytes + one_more)
     }
 
     /// What a transaction would add.

@@ -35,7 +35,16 @@ pub struct Size {
 /// The part of the store's reserve that puts never use, so that deletes and compactions work on a full disk.
 pub const MINIMUM_RESERVE_BYTES: u64 = 16 << 20;
 
+/// Free pages that LMDB needs to copy the pages of a small commit. Not even a defragmentation keeps them away.
+const COPY_ON_WRITE_BYTES: u64 = 32 << 10;
+
 impl Size {
+    /// The size that counts against the backend quota. Like etcd's, it includes free pages until a defragmentation.
+    #[must_use]
+    pub fn for_quota(self) -> u64 {
+        self.in_use.max(self.allocated.saturating_sub(COPY_ON_WRITE_BYTES))
+    }
+
     /// Whether a defragmentation releases enough space for the new file's minimum reserve.
     #[must_use]
     pub const fn pays_for_reserve(self) -> bool {
@@ -156,4 +165,15 @@ pub trait Backend: Clone + Send + Sync + 'static {
 
     /// Removes a copy that is not wanted any more.
     fn discard(&self, copy: Self) -> impl Future<Output = ()> + Send;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quota_counts_free_pages_except_those_that_a_commit_needs() {
+        assert_eq!(Size { allocated: 1 << 20, in_use: 8 << 10 }.for_quota(), 992 << 10);
+        assert_eq!(Size { allocated: 52 << 10, in_use: 28 << 10 }.for_quota(), 28 << 10);
+    }
 }
