@@ -15,7 +15,7 @@ use tonic::{Request, Status};
 use super::error::CallError;
 use super::keys::{prefix_range, revision};
 use super::rpc::Rpc as _;
-use super::{Client, Responses, encode};
+use super::{Client, RETRY_PAUSE, Responses, encode};
 
 pub(crate) struct Watcher<'a> {
     client: &'a Client,
@@ -54,6 +54,10 @@ impl<'a> Watcher<'a> {
                     if is_refused(&response, Rejected::AuthOldRevision) && self.client.can_log_in()
                         || is_refused(&response, Rejected::InvalidAuthToken) && !self.has_failed =>
                 {
+                    // Like etcdctl, this retries without limit, so it must not spin.
+                    if self.has_failed {
+                        tokio::time::sleep(RETRY_PAUSE).await;
+                    }
                     (self.responses, self.has_failed) = (None, true);
                 }
                 Ok(response) => return Ok(response),
