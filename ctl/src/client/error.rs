@@ -46,7 +46,7 @@ const HINTS: [(&str, &str); 17] = [
 const CAUSE_HINTS: [(&str, &str); 2] = [
     (
         status::CAUSE_DISK_FULL,
-        "the member's disk is full: free space on its file system, or delete keys, then run compaction and defrag; writes resume by themselves. detcdctl endpoint status --explain names the member",
+        "the member's disk is full: free space on its file system, and writes resume. Deleting keys, compaction and defrag help only until its reserve is used up. detcdctl endpoint status --explain names the member",
     ),
     (
         status::CAUSE_PREFIX_QUOTA,

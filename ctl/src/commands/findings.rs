@@ -76,7 +76,7 @@ pub(super) fn findings(all: &[Observed]) -> Vec<String> {
 
 fn full_disk(status: &pb::StatusResponse) -> Option<String> {
     status.errors.iter().any(|error| error == detcd_server::status::DISK_FULL).then(|| {
-        "has a full disk and refuses writes: free space on its file system, or delete keys, then run compaction and defrag"
+        "has a full disk and refuses writes: free space on its file system. Deleting keys, compaction and defrag help only until its reserve is used up"
             .to_owned()
     })
 }
