@@ -254,3 +254,8 @@ func made(ctx context.Context, m *process.Member) (string, error) {
 	bytes, err := strconv.ParseFloat(found[1], 64)
 	return fmt.Sprintf(", quota %.0f, members %v", bytes, members), err
 }
+
+// Sample is a configuration file with the keys of etcd's sample, for a member on the default ports.
+func Sample() string {
+	return sample(settings{data: "default.etcd", peer: "localhost:2380", client: "localhost:2379"})
+}
