@@ -1,8 +1,8 @@
-//! Generates the messages and services from our own .proto files, without protoc.
+//! Generates the messages and services from this crate's .proto files, without protoc.
 //!
-//! The generator emits two sets of service code, one over tonic and one over its simulated twin; `tonic::include_proto!` of the
-//! `tonic` in force picks the right one. Bytes fields become `Bytes`, so keys and values are slices of the request's buffer.
-//! Whoever translates messages to JSON gets a table of their fields, from the same descriptors.
+//! The generator emits two sets of service code, one for tonic and one for madsim's tonic; `tonic::include_proto!`
+//! picks the set that matches the `tonic` in use. Bytes fields become `Bytes`, so keys and values are slices of the
+//! request buffer. A table of message fields for JSON transcoding is generated from the same descriptors.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -47,7 +47,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let directory = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(directory.join("schema.rs"), schema(&compiler.descriptor_pool())?)?;
     let out = directory.join("detcd.bin");
-    // The compiler's own encoder keeps our version annotations, which prost's types would drop.
+    // protox's own encoder keeps the version annotations, which prost's descriptor types would drop.
     fs::write(&out, compiler.encode_file_descriptor_set())?;
     madsim_tonic_build::configure()
         .file_descriptor_set_path(&out)
@@ -58,7 +58,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     use_own_codec(&directory)
 }
 
-/// Puts `src/codec.rs` in the place of tonic's codec. The generator of both sets has no setting for that.
+/// Replaces tonic's codec with the one in `src/codec.rs`. The madsim generator has no option for this.
 fn use_own_codec(directory: &Path) -> Result<(), Box<dyn Error>> {
     let path = directory.join("etcdserverpb.rs");
     let (code, theirs) = (fs::read_to_string(&path)?, "tonic_prost::ProstCodec");
@@ -68,10 +68,10 @@ fn use_own_codec(directory: &Path) -> Result<(), Box<dyn Error>> {
     Ok(fs::write(path, code.replace(theirs, "crate::codec::SmallBuffers"))?)
 }
 
-/// The methods that clients call, and every message that these take or give, as `proto/src/schema.rs` has them.
+/// Generates the tables for `proto/src/schema.rs`: the client-facing methods and every message reachable from them.
 fn schema(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {
     let (mut methods, mut messages, mut waiting) = (String::new(), BTreeMap::new(), Vec::new());
-    // What others define has no JSON in etcd.
+    // etcd has no JSON mapping for third-party services.
     for service in
         pool.services().filter(|service| ["etcdserverpb", "v3electionpb", "v3lockpb"].contains(&service.package_name()))
     {
@@ -109,7 +109,7 @@ fn schema(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {
     ))
 }
 
-/// `etcdserverpb.PutRequest` as a constant.
+/// The name of a message's static: `ETCDSERVERPB_PUTREQUEST` for `etcdserverpb.PutRequest`.
 fn constant(message: &MessageDescriptor) -> String {
     message.full_name().replace('.', "_").to_uppercase()
 }

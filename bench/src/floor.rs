@@ -1,10 +1,10 @@
-//! The floor: a plain server of durable puts, and nothing else.
+//! The baseline ("floor") server: it persists puts and does nothing else.
 //!
-//! The same gRPC stack as detcd, but a put is only written, as the bytes of its request, to a file whose space is
-//! already allocated; one thread gathers what has come meanwhile and makes it durable with one fdatasync. There is no
-//! log format, no consensus, no store and no reading. What detcd costs above this is what its guarantees cost.
+//! It uses the same gRPC stack as detcd, but only writes the raw request bytes to a preallocated file. One thread
+//! batches the pending puts and group-commits them with one fdatasync. There is no WAL format, consensus, store or read
+//! path, so detcd's overhead above this baseline is the cost of its guarantees.
 //!
-//! One thing it does keep: no put is answered before its bytes are synced.
+//! Invariant: a put is acknowledged only after its bytes are synced.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -26,24 +26,24 @@ use tonic::{Request, Response, Status};
 
 /// The name of the file in the data directory.
 pub const FILE_NAME: &str = "floor";
-/// Its size, that of a segment of etcd's log. When it is full, writing goes on at its start.
+/// Size of the file, equal to an etcd WAL segment. Writes wrap around to the start when it is full.
 const FILE_BYTES: u64 = 64 << 20;
-/// The longest put that is accepted.
+/// Maximum encoded size of a put.
 const PUT_BYTES_MAX: usize = 32 << 10;
-/// Puts that are made durable together at most.
+/// Maximum number of puts per group commit.
 const GROUP_MAX: usize = 1024;
-/// Puts that wait for the next group at most; beyond that, their clients wait.
+/// Maximum number of queued puts. Beyond that, clients see backpressure.
 const QUEUE_MAX: usize = 4096;
 
 const _: () = assert!(GROUP_MAX * PUT_BYTES_MAX <= FILE_BYTES as usize);
 
-/// The KV service that can only put.
+/// A KV service that implements only `Put`.
 #[derive(Clone, Debug)]
 pub struct Floor {
     queue: mpsc::Sender<Write>,
 }
 
-/// The one that writes. It needs a thread of its own.
+/// Writes and syncs queued puts. Needs a dedicated thread.
 #[derive(Debug)]
 pub struct Writer {
     file: File,
@@ -58,7 +58,7 @@ struct Write {
     synced: oneshot::Sender<i64>,
 }
 
-/// Creates the file in the directory and both sides of the queue.
+/// Creates the data file in `directory` and returns both ends of the write queue.
 pub fn open(directory: &Path) -> io::Result<(Floor, Writer)> {
     let file = OpenOptions::new().create_new(true).write(true).open(directory.join(FILE_NAME))?;
     let bytes = i64::try_from(FILE_BYTES).expect("a constant far below the limit");
@@ -75,7 +75,7 @@ pub async fn serve(floor: Floor, listen: SocketAddr) -> Result<(), tonic::transp
 }
 
 impl Writer {
-    /// Writes until the service is gone or the disk fails. Blocks.
+    /// Blocks and writes until the service is dropped or an I/O error occurs.
     pub fn run(mut self) -> io::Result<()> {
         let mut group = Vec::with_capacity(GROUP_MAX);
         let mut bytes = Vec::new();
@@ -85,7 +85,7 @@ impl Writer {
             self.append(&bytes)?;
             for write in group.drain(..) {
                 self.revision += 1;
-                // A client that has gone away wants no answer.
+                // Fails only if the client has disconnected.
                 let _ = write.synced.send(self.revision);
             }
         }

@@ -1,14 +1,15 @@
-//! How fast is it, and compared with what?
+//! Benchmarks that compare detcd with etcd and a baseline server.
 //!
-//! Five parts answer that. [`load`] is a lean generator that speaks gRPC straight over HTTP/2, so that the client does
-//! not hide the server. [`floor`] is a plain server of durable puts: the same gRPC stack and a
-//! group-committed fdatasync, and nothing else. [`table`] runs detcd, etcd and the floor in turns under the same load
-//! and writes the comparison down. [`scenario`] does so for what no single request shows: watchers, leases, a large
-//! store, disturbances. [`starts`] is how long three members take until they serve;
-//! [`stop`] ends them all on a signal.
+//! - [`load`]: a lightweight load generator. It speaks gRPC directly over HTTP/2, so client overhead does not mask the
+//!   server's performance.
+//! - [`floor`]: the baseline server, with the same gRPC stack, a group-committed fdatasync and nothing else.
+//! - [`table`]: runs detcd, etcd and the baseline alternately under the same load and writes the report.
+//! - [`scenario`]: does the same for watchers, leases, large stores and background load.
+//! - [`starts`]: measures how long three members take to start serving.
+//! - [`stop`]: stops a benchmark on a signal.
 //!
-//! The invariant of all: a figure is only ever reported for requests that were answered, correctly and without
-//! an error status. A run in which a server refused or garbled something has no figures at all.
+//! Invariant: results cover only requests that got a correct response with an OK status. A run in which the server
+//! returned an error or a malformed response reports no results.
 
 pub mod floor;
 pub mod load;

@@ -1,7 +1,8 @@
-//! How long three members take, from the start of their processes until all of them serve.
+//! Measures the time from starting three member processes until all of them serve.
 //!
-//! Members of one kind are started at once: on empty directories, then killed and started again, then without one of them. That one is away for good, as a lost machine is: its port is closed, or takes
-//! no connection and says nothing. A member serves once `/readyz` says so, which asks for a linearizable read.
+//! The members start simultaneously: on empty directories, then again after being killed, then with one member missing.
+//! The missing member never returns, like a lost machine: its port is either closed or drops connection attempts. A
+//! member is serving once `/readyz` succeeds, which requires a linearizable read.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,10 +17,10 @@ use crate::table::node_config::NodeConfig;
 use crate::table::server::{Kind, Server, ServerError};
 use crate::table::stats::Spread;
 
-/// The kinds of start, in the order in which they are made.
+/// The kinds of start, in the order they are run.
 pub const STARTS: [&str; 4] = ["three new", "three restarted", "restarted, one away", "new, one silent"];
 
-/// What the kernel may do to a connection that finds no room before it is certain that there is none.
+/// If a connection attempt takes this long, the listen backlog is considered full.
 const NO_ROOM: Duration = Duration::from_millis(200);
 
 /// The times of one round, in the order of [`STARTS`].
@@ -39,7 +40,7 @@ pub async fn round(kind: Kind, program: &Path, parent: &Path) -> Result<[Duratio
     Ok([three_new, three_restarted, one_away, one_silent])
 }
 
-/// Starts members at once, and kills them when all have served.
+/// Starts the members simultaneously and kills them once all are serving. Returns the time that took.
 async fn until_all_serve(kind: Kind, program: &Path, seats: &[NodeConfig]) -> Result<Duration, ServerError> {
     let began = Instant::now();
     let mut waiting = JoinSet::new();
@@ -55,7 +56,7 @@ async fn until_all_serve(kind: Kind, program: &Path, seats: &[NodeConfig]) -> Re
     Ok(began.elapsed())
 }
 
-/// A port whose queue is full: the kernel drops whatever else comes, as on the way to a host that is off.
+/// Opens a port with a full listen backlog. The kernel drops further connection attempts, as if the host were down.
 async fn silent(address: SocketAddr) -> io::Result<(TcpListener, Vec<TcpStream>)> {
     let socket = TcpSocket::new_v4()?;
     socket.bind(address)?;
@@ -67,7 +68,7 @@ async fn silent(address: SocketAddr) -> io::Result<(TcpListener, Vec<TcpStream>)
     Ok((listener, queued))
 }
 
-/// A row for each kind of start: the times of detcd and etcd in seconds, and how many times etcd's median is detcd's.
+/// Renders one row per kind of start: detcd's and etcd's times in seconds, and the ratio of their medians.
 pub fn table(rounds: &[(Kind, Vec<[Duration; STARTS.len()]>)]) -> String {
     let kinds = rounds.iter().map(|(kind, _)| format!(" {kind} s |")).collect::<String>();
     let mut table = format!("| start |{kinds} ratio |\n|---|{}--:|\n", "--:|".repeat(rounds.len()));

@@ -1,13 +1,13 @@
-//! Ends a comparison on a signal. Dropping what runs stops the servers that it started: none is left behind.
+//! Stops a benchmark on a signal. Dropping its future stops the servers it started, so none is left running.
 
 use std::error::Error;
 
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Runs `comparing` to its end, or until the process is told to end.
+/// Runs `comparing` until it completes or the process receives SIGTERM or SIGINT.
 ///
 /// # Errors
-/// Its own, or the signal.
+/// Returns the future's error, or an error that names the signal.
 pub async fn until_signalled<T>(
     comparing: impl Future<Output = Result<T, Box<dyn Error>>>,
 ) -> Result<T, Box<dyn Error>> {

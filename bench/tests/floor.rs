@@ -1,5 +1,5 @@
-//! The generator against the floor, in one process: every answered put is in the file, and a server that refuses gets
-//! no figures.
+//! Tests the load generator against an in-process baseline server: every acknowledged put is in the file, and error
+//! statuses produce no results.
 
 use std::net::{SocketAddr, TcpListener};
 use std::thread::JoinHandle;
@@ -93,7 +93,8 @@ async fn a_scheduled_pace_is_not_exceeded() {
     let plan = Plan { pace: Pace::Scheduled { per_second: 200 }, ..served.plan(Workload::Put, Span::Count(41)) };
     let report = run(&plan, |_| ()).await.expect("a run");
     assert_eq!(report.requests(), 41);
-    // Half of what the schedule takes: a late start is caught up with. Without a schedule it takes a few milliseconds.
+    // Require only half the scheduled time, because the run catches up after a late start. Unpaced, it takes a few
+    // milliseconds.
     assert!(Duration::from_millis(100) <= report.elapsed, "40 intervals of 5 ms took {:?}", report.elapsed);
 }
 

@@ -1,4 +1,5 @@
-//! The generator's streams against a small server that can be told to do wrong: what is missing, cancelled or altered must show.
+//! Tests the generator's streams against a mock server that can misbehave: missing, cancelled or altered responses must
+//! be detected.
 
 use std::net::{SocketAddr, TcpListener};
 use std::sync::{Arc, Mutex};
@@ -18,7 +19,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 type Told = mpsc::Sender<Result<pb::WatchResponse, Status>>;
 
-/// Confirms every watcher and keeps the way to tell it something.
+/// A mock Watch service that confirms every watcher and keeps a sender for its responses.
 #[derive(Clone, Default)]
 struct Watchers {
     told: Arc<Mutex<Vec<Told>>>,
@@ -51,7 +52,7 @@ impl Watch for Watchers {
     }
 }
 
-/// Grants what is asked, and renews with the time to live that it was made with.
+/// A mock Lease service that grants every request, and renews with a fixed TTL.
 #[derive(Clone)]
 struct Leases {
     seconds: i64,
@@ -183,7 +184,7 @@ async fn a_cancelled_watcher_fails_the_run() {
     let fleet = served.fleet(Aim::OwnKey).await;
     let cancelled = pb::WatchResponse { canceled: true, cancel_reason: "why".to_owned(), ..events(0) };
     let told = served.watchers.all();
-    // In this order: after the cancellation the run may be over.
+    // Send the event first: the cancellation may end the run.
     told[1].send(Ok(events(1))).await.expect("room");
     told[0].send(Ok(cancelled)).await.expect("room");
     while !told[0].is_closed() {

@@ -1,6 +1,7 @@
-//! One of the models in a browser: Stateright's explorer, for walking through states by hand and for looking at what a search finds.
+//! Serves a Raft model in Stateright's browser explorer, to step through states by hand and inspect search results.
 //!
-//! `make explore` starts it; `MODEL` chooses, `ADDRESS` says where it listens. The models are those of the tests, with their bounds.
+//! Start it with `make explore`. `MODEL` selects the model and `ADDRESS` the listen address. The models and their
+//! bounds are those of the tests.
 #![allow(clippy::unwrap_used, clippy::print_stderr, reason = "a tool for whoever sits in front of it")]
 #![allow(dead_code, unused_imports, reason = "the tests use all of the models' parts")]
 
@@ -22,7 +23,6 @@ use self::world::{Bounds, Cluster, id_of};
 
 type Named = (&'static str, fn() -> Cluster);
 
-/// Each model by its name.
 const MODELS: [Named; 8] = [
     ("votes", || starts::empty(3, Bounds { elections: 3, crashes: 1, ..Bounds::default() }).only_votes()),
     ("two", || starts::empty(2, Bounds { elections: 2, proposals: 1, crashes: 2, ..Bounds::default() })),

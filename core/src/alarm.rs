@@ -1,6 +1,6 @@
-//! Raised alarms: which members, and of which kind.
+//! The set of active alarms, by kind and member.
 //!
-//! A plain set, changed only by apply. Invariant: an alarm without a kind is never raised.
+//! Only apply changes it. Invariant: an alarm of kind `None` is never raised.
 
 use alloc::collections::BTreeSet;
 
@@ -9,37 +9,36 @@ use crate::ids::MemberId;
 use crate::types::Write;
 pub use crate::types::rows::Alarm;
 
-/// All raised alarms.
+/// The active alarms.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct Alarms {
-    /// The kind's number and the member, in this order.
+    /// Pairs of kind number and member ID.
     raised: BTreeSet<(i32, MemberId)>,
 }
 
 impl Alarms {
-    /// Whether this alarm is raised.
     #[must_use]
     pub fn contains(&self, alarm: Alarm) -> bool {
         self.raised.contains(&(alarm.kind.number(), alarm.member))
     }
 
-    /// Whether any member's alarm of this kind is raised.
+    /// Whether any member has an active alarm of this kind.
     #[must_use]
     pub fn any(&self, kind: AlarmKind) -> bool {
         self.iter().any(|alarm| alarm.kind == kind)
     }
 
-    /// Every raised alarm, by kind and member.
+    /// All active alarms, ordered by kind, then member.
     pub fn iter(&self) -> impl Iterator<Item = Alarm> + '_ {
         self.raised.iter().map(|(kind, member)| Alarm { member: *member, kind: AlarmKind::from_number(*kind) })
     }
 
-    /// Those of a kind, or all if none is named: the answer to a question for alarms.
+    /// The alarms of `kind`, or all alarms for `AlarmKind::None`, as an alarm Get request returns them.
     pub fn of_kind(&self, kind: AlarmKind) -> impl Iterator<Item = Alarm> + '_ {
         self.iter().filter(move |alarm| kind == AlarmKind::None || alarm.kind == kind)
     }
 
-    /// Takes in what apply decided.
+    /// Updates the set from a write produced by apply.
     pub fn on_write(&mut self, write: &Write) {
         match write {
             Write::AlarmRaised(alarm) => {

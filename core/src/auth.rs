@@ -1,7 +1,8 @@
-//! Users, roles, and whether authentication is on: what etcd calls its auth store.
+//! The auth store: users, roles, and whether authentication is enabled.
 //!
-//! A plain value, changed only by apply. While authentication is on, every member asks it before it carries a command out, so that what one
-//! refuses all refuse. Invariant: the roles of a user are sorted by name, the permissions of a role by their first key.
+//! Only apply changes it. While authentication is enabled, every member consults it before applying a command, so all
+//! members reject the same commands. Invariant: a user's roles are sorted by name, and a role's permissions by their
+//! first key.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -16,79 +17,74 @@ mod ranges;
 pub(crate) use order::insert as insert_permission;
 pub use ranges::is_valid_range;
 
-/// The user, and the role, that may do everything.
+/// The name of the superuser and of its role.
 pub const ROOT: &str = "root";
 
-/// The store.
+/// The replicated authentication and RBAC state.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct AuthStore {
     is_enabled: bool,
-    /// Zero until the cluster has begun one.
+    /// Zero until the cluster has initialized the auth store.
     revision: u64,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Role>,
 }
 
-/// Who asks for a command, as its entry in the log has it.
+/// The identity behind a command, as recorded in its log entry.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct AuthInfo {
-    /// The user; empty if nobody was authenticated.
+    /// Empty if the request was not authenticated.
     pub username: String,
-    /// The revision of the auth store at which they were checked.
+    /// The auth revision at which the user was authenticated.
     pub revision: u64,
 }
 
-/// What is to be done with a range of keys.
+/// The kind of access to a key range.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum Access {
-    /// It is read.
     Read,
-    /// It is written.
     Write,
 }
 
 impl AuthStore {
-    /// Whether authentication is on.
     #[must_use]
     pub const fn is_enabled(&self) -> bool {
         self.is_enabled
     }
 
-    /// Counts the changes.
+    /// The auth revision, incremented by each change.
     #[must_use]
     pub const fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// A user.
     #[must_use]
     pub fn user(&self, name: &str) -> Option<&User> {
         self.users.get(name)
     }
 
-    /// All users, by name.
+    /// All users, ordered by name.
     pub fn users(&self) -> impl Iterator<Item = &User> {
         self.users.values()
     }
 
-    /// A role.
     #[must_use]
     pub fn role(&self, name: &str) -> Option<&Role> {
         self.roles.get(name)
     }
 
-    /// All roles, by name.
+    /// All roles, ordered by name.
     pub fn roles(&self) -> impl Iterator<Item = &Role> {
         self.roles.values()
     }
 
-    /// Whose name is on what a member asks for by itself.
+    /// The identity for requests that a member issues itself.
     #[must_use]
     pub fn as_root(&self) -> AuthInfo {
         if self.is_enabled { AuthInfo { username: ROOT.into(), revision: self.revision } } else { AuthInfo::default() }
     }
 
-    /// Takes in what apply decided.
+    /// Updates the auth store from a write produced by apply.
     pub fn on_write(&mut self, write: &Write) {
         let Write::Auth(write) = write else { return };
         match write {

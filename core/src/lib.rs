@@ -1,10 +1,18 @@
-//! The engine of detcd: consensus, storage and apply as plain values.
+//! The sans-I/O core of detcd: consensus, storage rules and the state machine.
 //!
-//! Nothing here reads a clock, draws a random number, opens a file or starts a thread. Input goes in, effects come
-//! out, and the same inputs always give the same effects: that is what lets one type serve production, simulation
-//! and model checking.
+//! Nothing here reads a clock, generates a random number, opens a file or starts a thread. Inputs go in, effects come
+//! out, and the same inputs always produce the same effects. This lets the same types serve production, simulation and
+//! model checking.
 //!
-//! Reading order: [`types`] (what all modules share), [`raft`] (agreement on a log), `mvcc` (the store's rules), `lease` (keys that go), `auth` (who may what), `tenant` (how much), `apply` (one command against one view), `watch` (who learns of it).
+//! Suggested reading order:
+//! - [`types`]: types shared by all modules
+//! - [`raft`]: consensus
+//! - `mvcc`: the multi-version key-value store
+//! - `lease`: key expiry
+//! - `auth`: users, roles and permissions
+//! - `tenant`: per-prefix limits
+//! - `apply`: the state machine
+//! - `watch`: event delivery
 #![no_std]
 
 extern crate alloc;

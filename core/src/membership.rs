@@ -1,7 +1,7 @@
-//! Who belongs to the cluster, as the log says it.
+//! Cluster membership, as recorded in the Raft log.
 //!
-//! One value, changed only by what apply decided ([`Membership::on_write`]). Invariants: a removed id never comes back,
-//! and no id is both a member and removed.
+//! Only the writes of apply change it ([`Membership::on_write`]). Invariants: a removed ID is never reused, and no ID
+//! is both a member and removed.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use crate::ids::MemberId;
 use crate::types::Write;
 pub use crate::types::membership::{ConfChange, ConfChangeKind, Downgrade, Member, Version};
 
-/// The cluster's members, those that left, and the version all agree on.
+/// The current members, the removed members and the cluster version.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct Membership {
     members: BTreeMap<MemberId, Member>,
@@ -19,11 +19,12 @@ pub struct Membership {
     learners_max: usize,
 }
 
-/// Learners of one cluster: etcd's default.
+/// The default learner limit, as in etcd.
 pub const LEARNERS_MAX: usize = 1;
 
 impl Membership {
-    /// What a store holds. `None` if some id is both a member and removed, or listed twice: such a store is damaged.
+    /// Restores the membership from the store. `None` if the store is corrupt: an ID is listed twice, or is both a
+    /// member and removed.
     pub fn restore(
         members: impl IntoIterator<Item = Member>,
         removed: impl IntoIterator<Item = MemberId>,
@@ -39,64 +40,62 @@ impl Membership {
         Some(restored)
     }
 
-    /// The member with this id.
     #[must_use]
     pub fn get(&self, id: MemberId) -> Option<&Member> {
         self.members.get(&id)
     }
 
-    /// All members by id.
+    /// All members, ordered by ID.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &Member> {
         self.members.values()
     }
 
-    /// How many members only listen.
+    /// The number of learners.
     #[must_use]
     pub fn learners(&self) -> usize {
         self.members.values().filter(|member| member.is_learner).count()
     }
 
-    /// How many members may only listen. Not of the log: all members have to be started with the same limit, as in etcd.
+    /// The learner limit. It is not replicated: as in etcd, all members must be started with the same value.
     #[must_use]
     pub const fn learners_max(&self) -> usize {
         self.learners_max
     }
 
-    /// Sets how many members may only listen.
     pub const fn limit_learners(&mut self, learners_max: usize) {
         self.learners_max = learners_max;
     }
 
-    /// Whether the id left for good.
+    /// Whether the member was removed. Removal is permanent.
     #[must_use]
     pub fn is_removed(&self, id: MemberId) -> bool {
         self.removed.contains(&id)
     }
 
-    /// All ids that left for good.
+    /// The IDs of all removed members.
     pub fn removed(&self) -> impl ExactSizeIterator<Item = MemberId> {
         self.removed.iter().copied()
     }
 
-    /// The version all agree on, once set.
+    /// The cluster version, once set.
     #[must_use]
     pub const fn cluster_version(&self) -> Option<Version> {
         self.cluster_version
     }
 
-    /// Whether the cluster is on its way to an older version.
+    /// The state of a downgrade.
     #[must_use]
     pub const fn downgrade(&self) -> &Downgrade {
         &self.downgrade
     }
 
-    /// Whether some member is reached at this peer URL.
+    /// Whether any member has this peer URL.
     #[must_use]
     pub fn has_peer_url(&self, url: &str) -> bool {
         self.members.values().any(|member| member.peer_urls.iter().any(|known| known == url))
     }
 
-    /// Follows what apply decided. Writes about other things change nothing.
+    /// Updates the membership from a write produced by apply. Ignores unrelated writes.
     pub fn on_write(&mut self, write: &Write) {
         match write {
             Write::Member(member) => {

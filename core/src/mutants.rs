@@ -1,120 +1,122 @@
-//! Known bugs, for builds that prove the checkers can fail (`--cfg mutants`). A normal build has neither this list nor anything of the places that ask for it.
+//! Injected bugs (mutants), for builds that verify that the checkers can fail (`--cfg mutants`). A normal build
+//! contains neither this list nor the injection points.
 //!
-//! A place is one short call, `mutated!(Name)`. One bug is planted at a time, for all that runs on a thread: a simulated run has a thread of its own, with all its members. Raft's own bugs are
-//! chosen by its configuration instead, since the model checker steps members on many threads.
+//! An injection point is a call to `mutated!(Name)`. One mutant at a time is enabled per thread; a simulation runs all
+//! its members on one thread. Raft mutants are selected through the Raft configuration instead, because the model
+//! checker steps members on many threads.
 
 #[cfg(mutants)]
 use core::cell::Cell;
 
-/// A bug of Raft.
+/// An injected Raft bug.
 #[cfg(mutants)]
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum RaftMutant {
-    /// A vote leaves before it is on disk.
+    /// A vote is sent before it is durable.
     VoteBeforeDurable,
     /// A second candidate gets a vote in the same term.
     VoteTwice,
-    /// A vote is given without a look at the candidate's log (Raft paper, section 5.4.1).
+    /// A vote is granted without checking the candidate's log (Raft paper, section 5.4.1).
     VoteWithoutLogCheck,
-    /// An acknowledgement leaves before its entries are on disk.
+    /// An append is acknowledged before its entries are durable.
     AcceptBeforeDurable,
-    /// A leader counts its own copy when it appends (etcd issue 14370).
+    /// A leader counts its own replica on append, before it is durable (etcd issue 14370).
     OwnMatchAtAppend,
-    /// A leader counts copies of an older term's entry (Raft paper, section 5.4.2).
+    /// A leader commits an entry of an older term by counting replicas (Raft paper, section 5.4.2).
     CommitOlderTerm,
-    /// An append is taken without a look at the entry before it (Raft paper, section 5.3).
+    /// An append is accepted without checking the preceding entry (Raft paper, section 5.3).
     AppendWithoutMatch,
-    /// A heartbeat tells a commit index that its receiver may not have matched.
+    /// A heartbeat's commit index is not capped at the follower's match index.
     HeartbeatCommitUncapped,
-    /// A commit index travels with heartbeats and entries alone.
+    /// The commit index is sent only with heartbeats and entries.
     CommitNotBroadcast,
-    /// An entry is committed when every voter has it, and not a majority.
+    /// Committing an entry requires all voters instead of a quorum.
     CommitByAll,
-    /// A leader answers reads from what it knew when it was elected (Raft thesis, section 6.4).
+    /// A leader serves reads before it has committed an entry of its own term (Raft thesis, section 6.4).
     ReadBeforeOwnCommit,
-    /// A leader answers reads without asking whether it still leads.
+    /// A leader serves reads without confirming its leadership with a quorum.
     ReadWithoutQuorum,
-    /// All rounds of reads have the same token, so that an old answer proves a new round (etcd issue 20418).
+    /// All ReadIndex rounds share a token, so a stale response confirms a new round (etcd issue 20418).
     ReadTokenReused,
-    /// A learner's copy counts for the commit index (Raft thesis, section 4.2.1).
+    /// A learner's replica counts towards the commit index (Raft thesis, section 4.2.1).
     LearnerCounts,
-    /// A leader appends a change of the membership before the last one is applied (Raft thesis, section 4.1).
+    /// A leader appends a membership change before the previous one is applied (Raft thesis, section 4.1).
     TwoChangesInFlight,
     /// A transferee is told to campaign before it has the whole log (Raft thesis, section 3.10).
     TransferWhileBehind,
-    /// A snapshot changes the log and leaves the configuration as it was.
+    /// Restoring a snapshot replaces the log but not the configuration.
     SnapshotWithoutConfiguration,
-    /// A snapshot is acknowledged before it is on disk.
+    /// A snapshot is acknowledged before it is durable.
     SnapshotBeforeDurable,
-    /// A member campaigns without the committed changes that it has not applied.
+    /// A member campaigns although it has committed membership changes that are not yet applied.
     CampaignBeforeChange,
 }
 
-/// A bug of leases, watching, the key index or rights.
+/// An injected bug in leases, watches, the key index or authorization.
 #[cfg(mutants)]
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum Mutant {
-    /// Leases are revoked right after a gap, without a proof (etcd issue 15247).
+    /// Leases are revoked right after a stall, without confirming leadership (etcd issue 15247).
     NoGrace,
-    /// A leader renews leases without a proof that it still leads (etcd issue 15247).
+    /// A leader renews leases without confirming its leadership (etcd issue 15247).
     RenewedUnproved,
-    /// A renewal does not clear what a checkpoint stored.
+    /// A renewal does not clear the lease's checkpoint.
     RemainderKept,
-    /// A new leader gives every lease its whole time to live again (etcd issues 9395 and 17132).
+    /// A new leader resets every lease to its full TTL (etcd issues 9395 and 17132).
     RemainderForgotten,
     /// A lease that is being revoked is renewed (etcd issue 20590).
     EndingRenewed,
-    /// A laggard follows after its first chunk, whatever is left.
+    /// An unsynced watcher becomes synced after its first chunk, even if events remain.
     GapAtCatchUp,
-    /// Live events reach watchers that start later (etcd issue 20221b).
+    /// Live events reach watchers with a later start revision (etcd issue 20221b).
     FutureStartIgnored,
-    /// Progress is told below a watcher's start (etcd issue 20221a).
+    /// A progress notification is sent below a watcher's start revision (etcd issue 20221a).
     ProgressBelowStart,
-    /// Progress is told although some watcher of the stream lags (etcd issue 15220).
+    /// A progress notification is sent although a watcher on the stream is unsynced (etcd issue 15220).
     ProgressAhead,
-    /// What a full stream does not take is lost (etcd issue 17529).
+    /// Events that do not fit into a full stream are lost (etcd issue 17529).
     OverflowDropsTail,
     /// Live delivery does not move the cursor (etcd issue 15271).
     LiveKeepsCursor,
-    /// Of a revision with several changes only the first is told.
+    /// Only the first event of a revision is delivered.
     RevisionTorn,
-    /// Filters are forgotten when a watcher lags.
+    /// Filters are ignored for unsynced watchers.
     LaggardUnfiltered,
-    /// Whoever is behind a compaction is told of one that is further on.
+    /// A compacted watcher is given a compact revision that is too high.
     CompactionOneTooFar,
-    /// Whoever is behind a compaction is told so again and again (etcd issue 22294).
+    /// A compacted watcher is notified repeatedly (etcd issue 22294).
     EndToldAgain,
-    /// Progress is reported once, and never again.
+    /// Progress is reported only once.
     ReportedOnce,
-    /// A compaction drops tombstones of its very revision (etcd issue 18089).
+    /// A compaction drops tombstones at exactly the compact revision (etcd issue 18089).
     TombstoneDropped,
-    /// A compaction takes what its very revision wrote after a delete for dead (etcd issue 22376).
+    /// A compaction drops a put that follows a delete within the compact revision (etcd issue 22376).
     RewrittenDropped,
-    /// A transaction in a transaction needs no rights (CVE-2026-33343).
+    /// A nested transaction is not authorized (CVE-2026-33343).
     InnerTxnUnchecked,
-    /// What a transaction compares needs no rights.
+    /// A transaction's comparisons are not authorized.
     CompareUnchecked,
-    /// Of a transaction, only what runs if all comparisons hold needs rights.
+    /// A transaction's failure branch is not authorized.
     FailureUnchecked,
-    /// Who writes a key may be told what it held (CVE-2026-44283).
+    /// `prev_kv` needs no read permission (CVE-2026-44283).
     PrevUnchecked,
-    /// A key may be hung on a lease whose other keys belong to others (CVE-2026-44283).
+    /// A key can be attached to a lease without permission on the lease's other keys (CVE-2026-44283).
     AttachUnchecked,
-    /// A lease may be revoked that has keys of others.
+    /// A lease can be revoked without permission on its keys.
     RevokeUnchecked,
-    /// A lease may be renewed that has keys of others.
+    /// A lease can be renewed without permission on its keys.
     RenewUnchecked,
-    /// Everybody is told the keys of a lease.
+    /// Any user can list the keys of a lease.
     LeaseKeysUnchecked,
-    /// Everybody may watch everything.
+    /// Watches are not authorized.
     WatchUnchecked,
-    /// Who may read one key may watch all that come after it (GHSA-xg4h-6gfc-h4m8).
+    /// Read permission on one key allows an open-ended watch from that key (GHSA-xg4h-6gfc-h4m8).
     OpenWatchAsOne,
-    /// An entry whose user was looked up before users or roles changed is judged all the same.
+    /// An entry with an outdated auth revision is not rejected.
     OldRevisionTaken,
-    /// What only an administrator may do is done for everybody (CVE-2026-33413).
+    /// Any user can perform administrator operations (CVE-2026-33413).
     AdministratorUnchecked,
-    /// Ranges that do not touch count as one.
+    /// Permission ranges are merged across gaps.
     GapsCovered,
 }
 
@@ -123,19 +125,19 @@ std::thread_local! {
     static PLANTED: Cell<Option<Mutant>> = const { Cell::new(None) };
 }
 
-/// Plants a bug on this thread, or none. Returns what was there.
+/// Sets or clears this thread's mutant. Returns the previous one.
 #[cfg(mutants)]
 pub fn plant(mutant: Option<Mutant>) -> Option<Mutant> {
     PLANTED.replace(mutant)
 }
 
-/// Whether the bug is planted on this thread.
+/// Whether the mutant is enabled on this thread.
 #[cfg(mutants)]
 pub(crate) fn is_planted(mutant: Mutant) -> bool {
     PLANTED.get() == Some(mutant)
 }
 
-/// Whether the named bug is here: on this thread, or in a configuration of Raft. Always `false`, and free, in a normal build.
+/// Whether the named mutant is enabled on this thread or in a Raft configuration. A constant `false` in a normal build.
 macro_rules! mutated {
     ($mutant:ident) => {{
         #[cfg(mutants)]

@@ -1,22 +1,23 @@
-//! What a request counts for against the backend quota: an estimate, the same as etcd's.
+//! Estimates the cost of a request against the backend quota, as etcd does.
 //!
-//! The quota itself is the shell's, because it depends on the size of a local file; a raised alarm is replicated, and then
-//! apply refuses what costs anything. Invariant: a request that cannot grow the store costs nothing.
+//! The I/O layer enforces the quota, because it depends on the size of a local file. The resulting alarm is replicated,
+//! and apply then rejects every request with a nonzero cost. Invariant: a request that cannot grow the store costs
+//! nothing.
 
 use crate::command::{Op, PutRequest, TxnRequest};
 
-/// What a lease costs, in bytes.
+/// The cost of a lease, in bytes.
 pub const LEASE_COST: u64 = 64;
-/// What a row costs besides its key and value, in bytes.
+/// The cost of a row, excluding its key and value, in bytes.
 const ROW_COST: u64 = 256;
 
-/// What a put costs, in bytes.
+/// The cost of a put, in bytes.
 #[must_use]
 pub fn put_cost(request: &PutRequest) -> u64 {
     ROW_COST + request.key.len() as u64 + request.value.len() as u64
 }
 
-/// What a transaction costs, in bytes: its dearer branch, those inside it included.
+/// The cost of a transaction, in bytes: that of its more expensive branch, including nested transactions.
 #[must_use]
 pub fn txn_cost(request: &TxnRequest) -> u64 {
     let branch = |ops: &[Op]| -> u64 {

@@ -1,7 +1,8 @@
-//! Tenants: key prefixes with a quota of bytes, keys and requests. What each holds, and whether it may have more.
+//! Tenants: key prefixes with quotas on bytes, keys and request rate. Tracks their usage and admits their requests.
 //!
-//! A quota is a key under [`QUOTAS`], so it is replicated and backed up as any other, also by members that run etcd. Invariant: quotas are judged before a request is proposed and never when it is
-//! applied, so they cannot make members differ. A key counts for every tenant whose prefix it has.
+//! A quota is stored as a key under [`QUOTAS`], so it is replicated and backed up like any other key, even by members
+//! that run etcd. A key counts towards every tenant whose prefix it has. Invariant: quotas are checked before a request
+//! is proposed and never when it is applied, so they cannot make members diverge.
 
 use alloc::collections::BTreeMap;
 use core::ops::Bound::{Included, Unbounded};
@@ -10,31 +11,33 @@ use core::time::Duration;
 
 use bytes::Bytes;
 
-/// The key of a quota is this and its prefix. These keys belong to no tenant.
+/// A quota's key is this followed by the tenant's prefix. These keys belong to no tenant.
 pub const QUOTAS: &[u8] = b"/_detcd/quota/";
-/// Tenants at which further quotas are refused. Each has series of metrics.
+/// The maximum number of tenants. Each one adds metric series.
 pub const TENANTS_MAX: usize = 1_024;
 
-/// The requests of this time may come at once.
+/// A tenant may send this much time's worth of requests in one burst.
 const BURST: Duration = Duration::from_secs(1);
-/// They are let in at twice the rate, or one in this time if that is faster, so that others do not stand behind all of them.
+/// A burst is paced at twice the rate, or at one request per this interval if that is faster, so that other clients do
+/// not queue behind all of it.
 const BURST_PAUSE_MAX: Duration = Duration::from_millis(1);
-/// Between two refusals of one tenant, and the longest that one is held back. Clients that ask again at once would otherwise take all processors for being refused.
+/// The interval between two rejections of one tenant, and the maximum delay of a rejection. Without them, clients that
+/// retry immediately could saturate the CPUs with rejected requests.
 const REFUSAL_PAUSE: Duration = Duration::from_millis(5);
 const REFUSAL_DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// What a tenant may have; `None` for any amount.
+/// A tenant's limits. `None` means unlimited.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Quota {
     /// Bytes of live keys and their values.
     pub bytes: Option<u64>,
     /// Live keys.
     pub keys: Option<u64>,
-    /// Requests a second, at each member.
+    /// Requests per second, per member.
     pub rate: Option<u64>,
 }
 
-/// What a quota is of.
+/// The resource that a quota limits.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Resource {
     /// [`Quota::bytes`].
@@ -46,33 +49,32 @@ pub enum Resource {
 }
 
 impl Resource {
-    /// All, in the order of their numbers.
+    /// All resources, in the order of their discriminants.
     pub const ALL: [Self; 3] = [Self::Bytes, Self::Keys, Self::Rate];
 
-    /// In metrics and log lines.
+    /// The name used in metrics and server logs.
     #[must_use]
     pub const fn name(self) -> &'static str {
         ["bytes", "keys", "rate"][self as usize]
     }
 }
 
-/// An amount of data, or a change of it.
+/// An amount of data, or a delta.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Usage {
-    /// Of keys and values.
+    /// Bytes of keys and values.
     pub bytes: i64,
-    /// Keys.
     pub keys: i64,
 }
 
 impl Usage {
-    /// Of one key.
+    /// The usage of one key.
     #[must_use]
     pub const fn of(key: &[u8], value: &[u8]) -> Self {
         Self { bytes: (key.len() + value.len()) as i64, keys: 1 }
     }
 
-    /// The larger of each figure.
+    /// The field-wise maximum.
     #[must_use]
     pub fn max(self, other: Self) -> Self {
         Self { bytes: self.bytes.max(other.bytes), keys: self.keys.max(other.keys) }
@@ -98,30 +100,29 @@ impl Sub for Usage {
 /// One prefix with a quota.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Tenant {
-    /// What it may have.
     pub quota: Quota,
-    /// Requests that this member has let in.
+    /// The number of requests that this member has admitted.
     pub admitted: u64,
-    /// Those that it has refused, by [`Resource`].
+    /// The number of requests that this member has rejected, indexed by [`Resource`].
     pub refused: [u64; 3],
     used: Usage,
-    /// The revision since which `used` is not exact, until the keys are counted.
+    /// The revision since which `used` is an estimate. Cleared by a recount.
     inexact_since: Option<i64>,
-    /// When the requests so far are paid for, at its rate.
+    /// The time by which the rate limit covers all requests admitted so far.
     paid_at: Duration,
-    /// When the next request may go on.
+    /// The earliest time at which the next request may proceed.
     next_turn: Duration,
     last_refusal: Duration,
 }
 
 impl Tenant {
-    /// What it holds; `None` while that is counted.
+    /// The tenant's usage, or `None` while it is being counted.
     #[must_use]
     pub fn used(&self) -> Option<Usage> {
         self.inexact_since.is_none().then_some(self.used)
     }
 
-    /// When one more request would be paid for.
+    /// The time by which the rate limit would cover one more request.
     fn due(&self, now: Duration) -> Duration {
         match self.quota.rate {
             None => now,
@@ -130,7 +131,7 @@ impl Tenant {
         }
     }
 
-    /// Answers how long the request waits for its turn.
+    /// Charges one request. Returns how long it must wait before it proceeds.
     fn charge(&mut self, now: Duration) -> Duration {
         let (due, turn) = (self.due(now), self.next_turn.max(now));
         self.next_turn = turn + BURST_PAUSE_MAX.min(due.saturating_sub(self.paid_at.max(now)) / 2);
@@ -139,7 +140,8 @@ impl Tenant {
         turn - now
     }
 
-    /// What does not grow always has room, so that whoever is beyond a quota can get back below it.
+    /// The quota that a request would exceed. A request without growth passes the size quotas, so a tenant that is over
+    /// quota can get back under it.
     fn lacks(&self, growth: Usage, reserved: Usage, now: Duration) -> Option<Resource> {
         let then = self.used + reserved + growth;
         let exceeds = |amount, limit: Option<u64>| limit.is_some_and(|limit| i128::from(limit) < i128::from(amount));
@@ -153,53 +155,52 @@ impl Tenant {
     }
 }
 
-/// The tenants that a request touches, and the most by which it lets each grow.
+/// The tenants that a request touches, with the maximum growth for each.
 pub type Demand = BTreeMap<Bytes, Usage>;
 
-/// A request that is beyond a quota.
+/// The quota that a request exceeds.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Exceeded {
-    /// Whose.
+    /// The tenant's prefix.
     pub prefix: Bytes,
-    /// Of what.
     pub resource: Resource,
 }
 
-/// Keys that are to be counted while writes go on.
+/// A count of a tenant's keys that runs concurrently with writes.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Count {
-    /// Which.
+    /// The tenant's prefix.
     pub prefix: Bytes,
-    /// At which revision.
+    /// The revision at which to count.
     pub revision: i64,
-    /// What the tenant was taken to hold then.
+    /// The estimated usage at that revision.
     assumed: Usage,
 }
 
-/// All tenants, as one member has them.
+/// One member's view of all tenants.
 #[derive(Clone, Debug, Default)]
 pub struct Tenants {
     by_prefix: BTreeMap<Bytes, Tenant>,
-    /// Room for writes that were let in and are not answered yet. It outlives a quota that is removed meanwhile.
+    /// Capacity reserved for admitted writes that are still in flight. A reservation outlives the removal of its quota.
     reserved: Demand,
-    /// Of the changes that are told.
+    /// The revision of the changes being reported.
     revision: i64,
 }
 
 impl Tenants {
-    /// All, by their prefixes.
+    /// All tenants, by prefix.
     #[must_use]
     pub const fn all(&self) -> &BTreeMap<Bytes, Tenant> {
         &self.by_prefix
     }
 
-    /// Whether this prefix may get a quota.
+    /// Whether the tenant limit allows a quota for this prefix.
     #[must_use]
     pub fn has_place_for(&self, prefix: &[u8]) -> bool {
         self.by_prefix.len() < TENANTS_MAX || self.by_prefix.contains_key(prefix)
     }
 
-    /// The prefixes of those that a key counts for, the longest first.
+    /// The prefixes of the tenants that `key` counts towards, longest first.
     pub fn of(&self, key: &[u8]) -> impl Iterator<Item = &Bytes> {
         let mut rest = (!key.starts_with(QUOTAS)).then_some(key);
         core::iter::from_fn(move || {
@@ -216,7 +217,7 @@ impl Tenants {
         })
     }
 
-    /// What is told next is of this revision.
+    /// Sets the revision of the changes that are reported next.
     pub const fn on_revision(&mut self, revision: i64) {
         self.revision = revision;
     }
@@ -231,7 +232,7 @@ impl Tenants {
         self.by_prefix.entry(Bytes::copy_from_slice(prefix)).or_insert(new).quota = quota;
     }
 
-    /// A tenant's keys have changed by so much, or by about so much.
+    /// Records a change in a tenant's usage, which is an estimate unless `is_exact` is set.
     pub fn on_change(&mut self, prefix: &[u8], change: Usage, is_exact: bool) {
         let Some(tenant) = self.by_prefix.get_mut(prefix) else { return };
         tenant.used = tenant.used + change;
@@ -240,7 +241,7 @@ impl Tenants {
         }
     }
 
-    /// Who has waited longest to be counted. One count may be under way at a time.
+    /// The count for the tenant that has waited longest. At most one count may run at a time.
     #[must_use]
     pub fn next_count(&self) -> Option<Count> {
         let waiting = self.by_prefix.iter().filter(|(_, tenant)| tenant.inexact_since.is_some());
@@ -248,17 +249,18 @@ impl Tenants {
         Some(Count { prefix: prefix.clone(), revision: self.revision, assumed: tenant.used })
     }
 
-    /// A count has `found` so much. What has changed since stays on top of it.
+    /// Records the result of a count. Changes made since the count started are preserved.
     pub fn on_counted(&mut self, count: &Count, found: Usage) {
         let Some(tenant) = self.by_prefix.get_mut(&count.prefix) else { return };
         tenant.used = tenant.used - count.assumed + found;
         tenant.inexact_since.take_if(|since| *since <= count.revision);
     }
 
-    /// Lets a request in at `now`, counted from any fixed moment, and reserves its room until [`Self::release`]. Answers how long it waits for its turn.
+    /// Admits a request at `now`, measured from any fixed point, and reserves its capacity until [`Self::release`].
+    /// Returns how long the request must wait.
     ///
     /// # Errors
-    /// The first quota that it is beyond. Then it has cost no tenant anything.
+    /// The first quota that the request exceeds. No tenant is charged in that case.
     pub fn admit(&mut self, demand: &Demand, now: Duration) -> Result<Duration, Exceeded> {
         for (prefix, growth) in demand {
             let reserved = self.reserved.get(prefix).copied().unwrap_or_default();
@@ -274,7 +276,7 @@ impl Tenants {
             .unwrap_or_default())
     }
 
-    /// A request that was let in is over.
+    /// Releases the reservation of a finished request.
     pub fn release(&mut self, demand: &Demand) {
         demand.iter().for_each(|(prefix, growth)| self.reserve(prefix, Usage::default() - *growth));
     }
@@ -286,7 +288,7 @@ impl Tenants {
         }
     }
 
-    /// Counts a refusal, and answers how long it is held back.
+    /// Counts a rejection. Returns how long to delay the response.
     pub fn refuse(&mut self, exceeded: &Exceeded, now: Duration) -> Duration {
         let Some(tenant) = self.by_prefix.get_mut(&exceeded.prefix) else { return Duration::ZERO };
         tenant.refused[exceeded.resource as usize] += 1;

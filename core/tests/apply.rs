@@ -1,4 +1,4 @@
-//! Single commands through the one door: what they write, what they answer, and which stop the member.
+//! Tests of applying single commands: their writes, their replies, and which of them stop the member.
 
 use detcd_core::alarm::Alarm;
 use detcd_core::apply::{ApplyRun, Event, EventKind, Outcome, Step, Write};
@@ -195,7 +195,7 @@ fn a_downgrade_is_remembered_until_it_is_given_up() {
     let store = Store::default();
     let mut membership = Membership::default();
     for (enabled, target) in [(true, "3.6.0"), (false, "")] {
-        // The version of one that ends is nobody's.
+        // A cancellation ignores the version.
         let request = DowngradeInfoSetRequest { enabled, version: "3.6.0".to_owned() };
         let outcome = store.outcome(Command::DowngradeInfoSet(request), &[1]);
         let downgrade = Downgrade { enabled, target: target.to_owned() };
@@ -274,7 +274,7 @@ fn a_membership_change_can_be_refused() {
         let refused = Outcome { reply: Err(rejected), writes: vec![], events: vec![] };
         assert_eq!(change(&store, node, kind.clone()), refused, "{node}: {kind:?}");
     }
-    // The limit on learners is the member's own.
+    // The learner limit is local configuration.
     let mut membership = store.membership.clone();
     membership.limit_learners(2);
     let wider = Store { membership, ..Store::default() };

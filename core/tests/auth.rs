@@ -1,4 +1,4 @@
-//! Users, roles and the switch, through apply.
+//! Tests of auth commands and permission checks through apply.
 #![allow(clippy::unwrap_used)]
 
 use detcd_core::apply::{Step, Write};
@@ -43,12 +43,12 @@ fn apply(store: &mut Store, command: AuthCommand) -> Result<Reply, Rejected> {
     store.apply(Command::Auth(command), &[1]).reply
 }
 
-/// One request of somebody who was checked at a revision.
+/// A request from a user who was authenticated at `auth_revision`.
 fn by(username: &str, auth_revision: u64, command: Command) -> Request {
     Request { header: Header { id: Ticket(1), username: name(username), auth_revision }, command }
 }
 
-/// Each line: a command, what it is answered, and the store's revision after it. As etcd 3.7.4 answers, which was asked the same.
+/// Each row is a command, its reply, and the auth revision afterwards. The replies were recorded from etcd 3.7.4.
 #[test]
 fn users_and_roles_are_kept_while_authentication_is_off() {
     let mut store = Store::default();
@@ -80,14 +80,14 @@ fn users_and_roles_are_kept_while_authentication_is_off() {
         (add_role(""), Err(Rejected::RoleEmpty), 3),
         (grant("u", "r"), done(), 4),
         (grant("u", "r"), done(), 4),
-        // The role of root is nobody's to make.
+        // The root role can be granted without being created.
         (grant("u", ROOT), done(), 5),
         (AuthCommand::UserGet { name: name("u") }, Ok(Reply::Names(vec![name("r"), name(ROOT)])), 5),
         (revoke("u", ROOT), done(), 6),
         (revoke("u", ROOT), Err(Rejected::RoleNotGranted), 6),
         (allow("r", both.clone()), done(), 7),
         (allow("r", from_a(PermissionKind::Read)), done(), 8),
-        // Only the first permission under a key is looked at: this one is there twice from now on.
+        // Only the first permission with this key is compared, so this range is now listed twice.
         (allow("r", from_a(PermissionKind::Write)), done(), 9),
         (allow("r", permission(PermissionKind::Read, "a", "b")), done(), 10),
         (allow("r", permission(PermissionKind::Read, "b", "a")), Err(Rejected::InvalidAuthManagement), 10),
@@ -166,7 +166,7 @@ fn passwords_are_kept_as_hashes() {
     }
 }
 
-/// A store in which authentication is on: `u` may write `a` to `c` and read `a`. Its revision is 7.
+/// A store with authentication enabled, at auth revision 7. User `u` may write the keys from `a` to `c`.
 fn guarded() -> Store {
     let mut store = Store::default();
     for command in [
@@ -227,7 +227,7 @@ fn each_command_is_carried_out_for_somebody_who_may() {
     }
 }
 
-/// Whoever ends a lease deletes its keys, and whoever hangs a key on it may not be able to end it.
+/// Revoking a lease deletes its keys, and attaching a key could prevent another user from revoking it.
 #[test]
 fn a_lease_is_as_closed_as_its_keys() {
     let mut store = guarded();
@@ -243,7 +243,8 @@ fn a_lease_is_as_closed_as_its_keys() {
     assert!(store.outcome(by(&root.username, root.revision, end()), &[1]).reply.is_ok(), "as the leader's lessor does");
 }
 
-/// Whoever took the request has compared the password. The revision stays, or each login would make other tokens old.
+/// The member that received the request has verified the password. The auth revision is unchanged, or each login would
+/// make other tokens stale.
 #[test]
 fn whoever_authenticates_gets_a_token_until_their_password_changes() {
     let mut store = guarded();

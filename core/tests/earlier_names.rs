@@ -1,4 +1,4 @@
-//! Programs that were written against the Raft API of an earlier release go on working: each name of then is what it is called today.
+//! Checks that the Raft API names of earlier releases still resolve to the current types.
 #![expect(deprecated, reason = "that is what is tested")]
 
 use std::any::TypeId;

@@ -1,4 +1,4 @@
-//! Evicting entries changes where their payloads come from, and nothing that members agree on.
+//! Tests that evicting Raft entries changes only where payloads are read from, not what members agree on.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, VecDeque};
@@ -13,7 +13,7 @@ use proptest::prelude::*;
 
 const MEMBERS: [MemberId; 3] = [MemberId(1), MemberId(2), MemberId(3)];
 
-/// A member whose disk is immediate, and which evicts everything that it can.
+/// A member whose writes complete immediately and that evicts every entry it can.
 struct Member {
     raft: Raft,
     /// Every entry that was ever written, overwritten ones included.

@@ -1,4 +1,4 @@
-//! Which rows a hash counts, against the rule taken literally over the set of kept rows.
+//! Compares the hash's row filter with a reference implementation that builds the set of retained rows.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ mod support;
 use detcd_tests::apply::store::{Store, bytes};
 use support::{any_slices, any_txn};
 
-/// Every row there is: where, whose, and of which kind.
+/// All rows, as revision, key and kind.
 type Rows = Vec<(Revision, bytes::Bytes, RowKind)>;
 
 fn rule(store: &Store, asked: i64, slices: &[usize]) -> Result<HashRule, Rejected> {
@@ -33,7 +33,7 @@ fn counted(store: &Store, rows: &Rows, rule: HashRule) -> Vec<Revision> {
     rows.iter().filter(counts).map(|row| row.0).collect()
 }
 
-/// What a compaction leaves of the rows, tombstones at its own revision apart, which no hash counts.
+/// The rows that survive a compaction, except tombstones at the compact revision, which no hash includes.
 fn sweep(rows: &Rows, compacted: i64) -> Rows {
     let newest =
         |key: &bytes::Bytes| rows.iter().filter(|row| row.1 == *key && row.0.main <= compacted).max_by_key(|row| row.0);
@@ -43,7 +43,7 @@ fn sweep(rows: &Rows, compacted: i64) -> Rows {
     rows.iter().filter(stays).cloned().collect()
 }
 
-/// The slow twin: first the set of kept rows, then one pass.
+/// Reference implementation: builds the set of retained rows, then filters in one pass.
 fn slowly(rows: &Rows, revision: i64, compacted: i64) -> Vec<Revision> {
     let mut keep = BTreeSet::new();
     for (_, key, _) in rows {
@@ -78,7 +78,7 @@ proptest! {
         slices in any_slices(),
     ) {
         let (mut store, mut rows) = (Store::default(), Rows::new());
-        // One that puts a key twice is refused before the log, so etcd has no hash of it.
+        // Validation rejects a transaction that puts a key twice, so etcd never hashes one.
         for txn in txns.into_iter().filter(|txn| validate::txn(txn, usize::MAX).is_ok()) {
             for write in store.apply(Command::Txn(txn), &[usize::MAX]).writes {
                 match write {
@@ -120,7 +120,7 @@ fn a_search_past_many_dead_keys_comes_in_slices() {
     assert!(!rule.is_newest(&store, &bytes("098"), Revision::new(100, 0)));
 }
 
-/// Seeds 1200 and 1364 of the comparison with etcd.
+/// Regression test for seeds 1200 and 1364 of the differential test against etcd.
 #[test]
 fn a_key_that_is_deleted_and_put_again_counts_as_dead_in_that_revision() {
     for (put_again, counts) in [("a", true), ("new", false)] {

@@ -1,4 +1,4 @@
-//! The key index against a plain list of everything that ever happened.
+//! Compares the key index with a plain list of all changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,12 +13,12 @@ mod support;
 use detcd_tests::apply::store::bytes;
 use support::{any_key, any_range_end};
 
-/// One row of the slow twin.
+/// One row of the reference implementation.
 #[derive(Clone, Debug)]
 struct Row {
     at: Revision,
     key: Bytes,
-    /// Creation and version; `None` for a tombstone.
+    /// The create revision and version, or `None` for a tombstone.
     put: Option<(i64, i64)>,
 }
 
@@ -53,7 +53,7 @@ impl Slow {
         true
     }
 
-    /// Drops what a compaction drops.
+    /// Drops the rows that a compaction at `upto` drops.
     fn compact(&mut self, upto: i64) {
         let all = self.clone();
         self.0.retain(|row| {
@@ -117,7 +117,7 @@ fn gather(rows: &[Row], rows_max: usize) -> Result<KeyIndex, MisplacedRow> {
     gathering.finish()
 }
 
-/// Keys that share much of their beginning, and of which some begin others.
+/// Keys with long common prefixes, some of which are prefixes of others.
 fn any_alike_key() -> impl Strategy<Value = Bytes> {
     let letter = prop_oneof![Just(0_u8), Just(b'a'), Just(255)];
     let (begin, end) =
@@ -125,7 +125,7 @@ fn any_alike_key() -> impl Strategy<Value = Bytes> {
     (begin, end).prop_map(|(begin, end)| [begin.as_bytes(), b"k", &end].concat().into())
 }
 
-/// Every point that tells transactions or changes apart, from `floor` on.
+/// Every revision and sub-revision from `floor` on that the histories can distinguish.
 fn points(floor: i64) -> Vec<Revision> {
     let mains = floor.max(0)..16;
     mains.flat_map(|main| (0..5).map(move |sub| Revision::new(main, sub)).chain([Revision::end_of(main)])).collect()
@@ -142,7 +142,7 @@ fn agrees(index: &KeyIndex, slow: &Slow, floor: i64) {
     assert_eq!(index.live(), keys.iter().filter(|key| slow.get(key, now).is_some()).count());
 }
 
-/// A whole walk in steps of these sizes: its keys, and its count.
+/// Scans a whole range in steps of these sizes. Returns its keys and its count.
 fn walk(index: &KeyIndex, span: &KeyRange, at: Revision, steps: (usize, usize)) -> (Vec<KeyAt>, usize) {
     let (keys_max, visits_max) = steps;
     let (mut keys, mut after) = (Vec::new(), None::<Bytes>);
@@ -204,7 +204,7 @@ proptest! {
         let whole = slow.clone();
         slow.compact(upto);
         agrees(&restore(&slow), &whole, upto);
-        // What comes after the restart goes on from there.
+        // Writes after the restart continue from the restored state.
         let (mut index, mut whole) = (restore(&slow), whole);
         let keys: BTreeMap<Bytes, ()> = whole.0.iter().map(|row| (row.key.clone(), ())).collect();
         for (sub, key) in keys.keys().enumerate() {
@@ -216,7 +216,7 @@ proptest! {
     }
 }
 
-/// Rows of a few keys, now and then one that repeats the revision before.
+/// Rows for a few keys, with an occasional duplicate revision.
 fn any_rows() -> impl Strategy<Value = Vec<Row>> {
     let keys = prop::collection::vec(any_alike_key(), 1..16);
     let row = (any::<prop::sample::Index>(), prop::option::weighted(0.7, (1..4i64, 1..4i64)), 0..30);
@@ -249,7 +249,8 @@ proptest! {
     }
 }
 
-/// Compacts what `rows` made in steps of `work_max`; answers the dead rows in order. A start after any step finds the index that the step left.
+/// Compacts the index built from `rows` in steps of `work_max`, and returns the dead rows in order. Checks that a
+/// restart after any step would rebuild the same index.
 fn compact(index: &mut KeyIndex, rows: &Slow, upto: i64, work_max: usize) -> Vec<(Revision, RowKind)> {
     let (mut dead, mut from) = (Vec::new(), None::<Bytes>);
     loop {
@@ -380,7 +381,7 @@ fn rows_that_no_history_can_hold_are_told() {
     assert_eq!(gathering.add(at, put), Err(MisplacedRow { at, why: BadRow::BadRevision }));
 }
 
-/// The chunks of an index.
+/// Serializes an index into chunks.
 fn pack(index: &KeyIndex, bytes_max: usize) -> Vec<Vec<u8>> {
     let (mut chunks, mut from) = (Vec::new(), None::<Bytes>);
     loop {

@@ -1,5 +1,5 @@
-//! The leader's clockwork against its promises, through pauses, lost answers and changes of leader – and against a slow twin that looks at every
-//! lease on every tick.
+//! Tests the lessor's guarantees under stalls, lost responses and leader changes, and compares it with a reference
+//! implementation that checks every lease on every tick.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +27,7 @@ fn row(id: i64, ttl: i64, remaining: i64) -> LeaseRow {
     LeaseRow { id: LeaseId(id), ttl, remaining }
 }
 
-/// A lessor that leads in term 1 since `now`.
+/// A lessor that was promoted in term 1 at `now`.
 fn leading(pace: LessorConfig, now: u64, rows: &[LeaseRow]) -> Lessor {
     let mut lessor = Lessor::new(pace);
     assert_eq!(lessor.tick(now, Some(Term(1))), LeaseActions { prove: Some(Term(1)), ..LeaseActions::default() });
@@ -36,7 +36,7 @@ fn leading(pace: LessorConfig, now: u64, rows: &[LeaseRow]) -> Lessor {
     lessor
 }
 
-/// A tick whose proof is given at once.
+/// A tick whose leadership confirmation succeeds immediately.
 fn tick(lessor: &mut Lessor, now: u64) -> LeaseActions {
     let duties = lessor.tick(now, Some(Term(1)));
     if let Some(term) = duties.prove {
@@ -45,7 +45,7 @@ fn tick(lessor: &mut Lessor, now: u64) -> LeaseActions {
     duties
 }
 
-/// The first tick that revokes something, and what.
+/// The time of the first tick that revokes any lease, and the leases that it revokes.
 fn first_revocation(lessor: &mut Lessor, from: u64, upto: u64) -> Option<(u64, Vec<LeaseId>)> {
     (from..=upto).step_by(TICK as usize).find_map(|now| {
         let revoke = tick(lessor, now).revoke;
@@ -76,7 +76,7 @@ fn a_lease_of_the_leaders_own_term_counts_from_its_grant() {
     assert_eq!(left_after_grants([1, 1]), [Some(6_000); 2], "the last leader may have renewed them");
 }
 
-/// What is remembered by a leader that ends, as rows for the next one.
+/// Checkpoints all leases as a departing leader does, and returns the rows that the next leader sees.
 fn handed_over(lessor: &mut Lessor, now: u64, rows: &[LeaseRow]) -> Vec<LeaseRow> {
     let (mut after, mut rows) = (None, rows.to_vec());
     loop {
@@ -94,7 +94,7 @@ fn handed_over(lessor: &mut Lessor, now: u64, rows: &[LeaseRow]) -> Vec<LeaseRow
     }
 }
 
-/// A member that ran for two and a half seconds at a time kept a lease of five seconds for ever.
+/// Regression test: a member that restarted every 2.5 seconds kept a 5-second lease alive forever.
 #[test]
 fn a_lease_ends_however_often_its_leader_does() {
     let mut rows = vec![row(1, 5, 0), row(2, 9, 0), row(3, 600, 0)];
@@ -106,7 +106,7 @@ fn a_lease_ends_however_often_its_leader_does() {
         left.push(rows.iter().map(|row| row.remaining).collect::<Vec<_>>());
         assert_eq!(lessor.renew(LeaseId(1), 2_510), Renewal::Clear(Term(1)), "what is stored would outlive the answer");
     }
-    // The first life adds its extension; after that less than a second is added.
+    // The first leader adds its extension. Each later one adds less than a second.
     assert_eq!(left, [[4, 8, 599], [2, 6, 597]]);
     let mut lessor = leading(pace(300_000), 0, &rows);
     assert_eq!(first_revocation(&mut lessor, 0, 2_500), Some((2_000, vec![LeaseId(1)])));
@@ -118,7 +118,7 @@ fn a_renewal_that_waits_through_a_pause_goes_first() {
     let mut lessor = leading(pace(300_000), 0, &[]);
     lessor.on_lease(row(1, 5, 0), 0);
     assert_eq!(first_revocation(&mut lessor, 0, 4_900), None);
-    // Nothing ran for half a minute; the first tick after it finds everything over.
+    // After a stall of about half a minute, the first tick finds every lease expired.
     let duties = lessor.tick(30_000, Some(Term(1)));
     assert_eq!(duties, LeaseActions { prove: Some(Term(1)), ..LeaseActions::default() });
     assert_eq!(lessor.renew(LeaseId(1), 30_001), Renewal::Prove(Term(1)), "who knows who leads now?");
@@ -163,7 +163,7 @@ fn a_renewal_that_waits_for_a_proof_is_not_overtaken_by_the_end() {
     let unproved = |lessor: &mut Lessor, now| lessor.tick(now, Some(Term(1))).revoke;
     assert!((TICK..=2_900).step_by(TICK as usize).all(|now| unproved(&mut lessor, now).is_empty()));
     assert_eq!(lessor.renew(LeaseId(1), 2_950), Renewal::Prove(Term(1)), "the last proof is too old");
-    // The proof was asked for then, and comes when both would be over.
+    // The requested confirmation arrives when both leases have reached their deadline.
     assert!(unproved(&mut lessor, 3_000).is_empty() && !lessor.on_proof(Term(1), 3_000));
     assert_eq!(unproved(&mut lessor, 3_100), [LeaseId(2)], "whose client has not come");
     assert_eq!(lessor.renew(LeaseId(1), 3_150), Renewal::Renewed { ttl: 3 });
@@ -188,7 +188,7 @@ fn a_lease_that_is_being_revoked_is_not_renewed() {
     assert_eq!(first_revocation(&mut lessor, 4_300, 9_000), None);
 }
 
-/// A leader that hands over refuses its own revocations too, for up to an election timeout.
+/// A leader that is transferring leadership also refuses its own revocations, for up to an election timeout.
 #[test]
 fn a_refused_revocation_is_due_again_on_the_next_tick() {
     let mut lessor = leading(pace(300_000), 0, &[row(1, 2, 0)]);
@@ -240,21 +240,21 @@ fn who_does_not_lead_keeps_nothing() {
     assert!(lessor.on_proof(Term(3), 220));
 }
 
-/// What happens next.
+/// One step of a random scenario.
 #[derive(Clone, Debug)]
 enum Act {
-    /// A tick after so long; whether its proof comes, what becomes of what it asks for.
+    /// A tick after this many milliseconds, whether leadership is confirmed, and the outcome of the tick's proposals.
     Tick(u64, bool, Fate),
-    /// So long without a tick.
+    /// A stall of this many milliseconds.
     Pause(u64),
     Grant(i64, i64),
-    /// A renewal at the leader, or at the one before it.
+    /// A renewal at the current leader, or at the previous one.
     Renew(i64, bool),
-    /// What was under way arrives.
+    /// In-flight proposals are applied.
     Settle,
-    /// Another member leads.
+    /// The leader changes.
     Change,
-    /// The same, after everything was remembered.
+    /// The leader changes after checkpointing all leases.
     HandOver,
 }
 
@@ -263,7 +263,7 @@ enum Fate {
     Applied,
     Refused,
     UnderWay,
-    /// It arrives later, and nobody waits for it any more.
+    /// The proposal times out, but is applied later.
     GivenUp,
 }
 
@@ -281,12 +281,13 @@ fn act() -> impl Strategy<Value = Act> {
     ]
 }
 
-/// A cluster as its leases see it: one table, the leader's lessor, and the one of the leader before it, who does not know.
+/// A model cluster: one lease table, the leader's lessor, and the lessor of the previous leader, which does not know
+/// that it was deposed.
 struct World {
     now: u64,
     term: Term,
     table: BTreeMap<LeaseId, LeaseRow>,
-    /// How long each lease was promised to live.
+    /// The time until which each lease was guaranteed to live.
     promises: BTreeMap<LeaseId, u64>,
     lessor: Lessor,
     before: Option<Lessor>,
@@ -361,7 +362,7 @@ impl World {
         }
     }
 
-    /// The log takes in what was under way, or drops it.
+    /// Applies or drops the in-flight proposals.
     fn settle(&mut self, is_kept: bool) {
         for row in std::mem::take(&mut self.checkpoints) {
             if is_kept && self.table.contains_key(&row.id) {
@@ -398,7 +399,7 @@ impl World {
                 Renewal::Prove(term) => assert!(!self.lessor.on_proof(term, self.now)),
                 Renewal::Clear(term) => {
                     assert_eq!(term, self.term);
-                    // The log's order: checkpoints that are under way first.
+                    // In log order, in-flight checkpoints come first.
                     let revocations = std::mem::take(&mut self.revocations);
                     self.settle(true);
                     self.revocations = revocations;
@@ -423,7 +424,7 @@ impl World {
     }
 
     fn change(&mut self) {
-        // The old leader's last entries may have come through, or not.
+        // The old leader's last entries may or may not have committed.
         let is_kept = self.now.is_multiple_of(2);
         self.settle(is_kept);
         self.term = self.term.next();
@@ -444,7 +445,7 @@ proptest! {
         for act in &acts {
             world.play(act);
         }
-        // Whatever it was: in the end every lease goes, not long after the last promise and a leader's extension.
+        // Every lease eventually expires, soon after its last deadline plus a leader's extension.
         let last = world.promises.values().copied().max().unwrap_or(0).max(world.now + 9_000) + 2 * EXTENSION + 1_000;
         while world.now < last {
             world.tick(TICK, true, Fate::Applied);
@@ -486,7 +487,7 @@ proptest! {
                 });
                 let mut renewal = lessor.renew(id, now);
                 if slow.is_empty() && renewal == Renewal::Prove(Term(1)) {
-                    // Who keeps nothing proves nothing until somebody asks.
+                    // A lessor without leases confirms its leadership only on demand.
                     lessor.on_proof(Term(1), now);
                     renewal = lessor.renew(id, now);
                 }

@@ -1,4 +1,5 @@
-//! Leases through the one door, against a slow twin: a plain list of leases and a look at every key for who hangs where.
+//! Compares lease commands with a reference implementation: a plain list of leases, and a scan of all keys for
+//! attachments.
 
 use std::collections::BTreeMap;
 
@@ -98,7 +99,7 @@ fn a_key_that_names_a_lease_that_is_not_there_hangs_on_none() {
     table.detach(&bytes("k"));
 }
 
-/// The slow twin: leases as a list, attachments by a look at every live key.
+/// Reference implementation: a list of leases, with attachments found by scanning all live keys.
 #[derive(Default)]
 struct Slow {
     leases: BTreeMap<LeaseId, (i64, i64)>,

@@ -1,4 +1,5 @@
-//! Ranges and streams against a plain filter, sort and cut over full copies of every state.
+//! Compares range and stream reads with a reference implementation that filters, sorts and truncates a full copy of
+//! each state.
 
 use detcd_core::command::{Command, Op, PutRequest, RangeRequest, SortOrder, SortTarget, TxnRequest};
 use detcd_core::ids::LeaseId;
@@ -12,7 +13,7 @@ use detcd_tests::apply::slow::{self, History, State};
 use detcd_tests::apply::store::{Store, bytes, put, range};
 use support::{any_range, any_slices, any_txn};
 
-/// A store with some history, and the full copy of each of its states.
+/// A store with some history, and a full copy of each of its states.
 fn build(transactions: Vec<TxnRequest>) -> (Store, History) {
     let (mut store, mut history) = (Store::default(), History::default());
     let seeds = ["bb", "a", "c", "\0", "ba"].map(|key| Op::Put(PutRequest { lease: LeaseId(1), ..put(key, key) }));
@@ -26,11 +27,11 @@ fn build(transactions: Vec<TxnRequest>) -> (Store, History) {
     (store, history)
 }
 
-/// All keys that are alive, straight from the rows.
+/// All live keys, read directly from the rows.
 fn state(store: &Store) -> State {
     let mut state = State::new();
     for kv in store.rows.values() {
-        // A row holds its key until the index says otherwise.
+        // The index decides whether a row is its key's current one.
         let facts = store.index.get(&kv.key, detcd_core::ids::Revision::end_of(store.current));
         if facts.is_some_and(|facts| store.rows[&facts.modified] == *kv) {
             state.insert(kv.key.clone(), kv.clone());
@@ -39,7 +40,7 @@ fn state(store: &Store) -> State {
     state
 }
 
-/// A whole stream: every chunk, merged as a client merges them.
+/// Reads a whole stream and merges its chunks as a client does.
 fn stream(store: &Store, request: &RangeRequest, chunks: &[usize], slices: &[usize]) -> Result<RangeReply, Rejected> {
     let mut read = StreamRead::new(request, &ReadPoint::now(store))?;
     let (mut chunks, mut slices) =
@@ -64,7 +65,7 @@ fn stream(store: &Store, request: &RangeRequest, chunks: &[usize], slices: &[usi
     }
 }
 
-/// Mostly ranges that a stream accepts.
+/// Range requests, most of which are valid for a stream.
 fn any_stream() -> impl Strategy<Value = RangeRequest> {
     let limit = prop_oneof![2 => Just(0i64), 1 => Just(-1i64), 5 => 1..5i64];
     let accepted = (any_range(), limit, 0..5i32).prop_map(|(request, limit, target)| RangeRequest {
@@ -78,7 +79,7 @@ fn any_stream() -> impl Strategy<Value = RangeRequest> {
     prop_oneof![4 => accepted, 1 => any_range()]
 }
 
-/// The same keys, no options.
+/// The same key range without options.
 fn range_of(request: &RangeRequest) -> RangeRequest {
     RangeRequest { key: request.key.clone(), range_end: request.range_end.clone(), ..RangeRequest::default() }
 }
@@ -136,7 +137,7 @@ proptest! {
     }
 }
 
-/// `n` keys whose values come in another order.
+/// A store with `n` keys whose values sort differently from the keys.
 fn many(n: u64) -> Store {
     let mut store = Store::default();
     for i in 0..n {
@@ -201,14 +202,14 @@ fn a_row_takes_more_of_a_step_than_a_key_without_one() {
     };
     assert_eq!(steps(&RangeRequest { keys_only: true, ..range("key", "\0") }), 4);
     assert_eq!(steps(&range("key", "\0")), 400_usize.div_ceil(13));
-    // All keys find their places, a few in each step, before the first is a result.
+    // All keys are sorted, a few per step, before the first becomes a result.
     let sorted = RangeRequest { sort_order: SortOrder::Descend, ..range("key", "\0") };
     assert_eq!(steps(&sorted), 400 / 25 + 400_usize.div_ceil(13));
     let by_value = RangeRequest { sort_target: SortTarget::Value, limit: 1, ..sorted };
     assert_eq!(steps(&by_value), 400_usize.div_ceil(9));
 }
 
-/// The results that were taken after each step, and the reply of the last one.
+/// The results taken after each step, and the final reply.
 fn in_steps(store: &Store, request: &RangeRequest, budget: usize) -> (Vec<Vec<KeyValue>>, RangeReply) {
     let mut read = detcd_core::mvcc::RangeRead::new(request, &ReadPoint::now(store)).expect("readable");
     let mut taken = Vec::new();
@@ -221,7 +222,7 @@ fn in_steps(store: &Store, request: &RangeRequest, budget: usize) -> (Vec<Vec<Ke
     }
 }
 
-/// Twelve keys, of whose values two fill a step.
+/// Twelve keys with values so large that two fill a step.
 fn large_values() -> Store {
     let mut store = Store::default();
     for i in 0..12 {

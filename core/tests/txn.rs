@@ -1,5 +1,5 @@
-//! Transactions against a plain interpreter that copies the whole state, writes into the copy and reads from it at once;
-//! and against themselves, cut into slices of any size.
+//! Compares transactions with a reference interpreter that works on a full copy of the state, and checks that the
+//! result is independent of the step size.
 
 use detcd_core::apply::Outcome;
 use detcd_core::command::{
@@ -42,7 +42,7 @@ proptest! {
                 reply => panic!("not about a transaction: {reply:?}"),
             });
             prop_assert_eq!(answer, told, "{:?}", txn);
-            // Everything the store holds now, row by row.
+            // Compare the store's full contents.
             let all = store.range(&range("\0", "\0")).expect("readable").kvs;
             prop_assert_eq!(all, history.states.last().expect("a state").values().cloned().collect::<Vec<_>>());
         }
@@ -101,7 +101,7 @@ fn a_refused_transaction_leaves_nothing() {
     let mut store = Store::default();
     store.put("k", "v");
     let missing_lease = PutRequest { lease: LeaseId(9), ..put("z", "") };
-    // The key is there before the transaction and gone when it is to be kept.
+    // The key exists before the transaction, but is deleted before the put that reuses its value.
     let keep = PutRequest { ignore_value: true, ..put("k", "") };
     for (ops, rejected) in [
         (vec![Op::Put(put("a", "")), Op::Put(missing_lease)], Rejected::LeaseNotFound),

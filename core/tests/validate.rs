@@ -1,4 +1,5 @@
-//! What is refused before it is proposed, in etcd's order; and the rule about keys written twice against plain sets.
+//! Tests request validation and its etcd-compatible check order, and compares duplicate key detection with a reference
+//! implementation.
 
 use std::collections::BTreeSet;
 
@@ -13,10 +14,10 @@ mod support;
 use detcd_tests::apply::store::{bytes, delete, put, range};
 use support::any_txn;
 
-/// Keys put, and intervals deleted.
+/// The keys put and the intervals deleted.
 type Written = (BTreeSet<Bytes>, Vec<(Bytes, Bytes)>);
 
-/// The slow twin: what one list of operations would put, and the intervals it would delete, taken literally.
+/// Reference implementation: the keys that a list of operations would put, and the intervals that it would delete.
 fn slow_keys(ops: &[Op]) -> Result<Written, Rejected> {
     let covers = |dels: &[(Bytes, Bytes)], key: &Bytes| dels.iter().any(|(first, end)| first <= key && key < end);
     let (mut puts, mut dels) = (BTreeSet::new(), Vec::new());
@@ -47,7 +48,7 @@ fn slow_keys(ops: &[Op]) -> Result<Written, Rejected> {
     Ok((puts, dels))
 }
 
-/// The same writes without anything else to refuse.
+/// The same writes, with all other reasons for rejection removed.
 fn plain(txn: TxnRequest) -> TxnRequest {
     let plain_op = |op| match op {
         Op::Put(put) => Op::Put(PutRequest { key: put.key, ..PutRequest::default() }),
@@ -102,13 +103,13 @@ fn transactions_are_checked_from_the_outside_in_and_both_branches() {
         (TxnRequest { compare: vec![], success: vec![Op::Empty], failure: ops(1) }, 2, Rejected::KeyNotFound),
         (failure(vec![Op::Range(range("", ""))]), 2, Rejected::EmptyKey),
         (failure(vec![Op::DeleteRange(delete("", ""))]), 2, Rejected::EmptyKey),
-        // The inner one may have what the longest list of the outer one leaves: here nothing.
+        // A nested transaction gets the limit minus the outer one's longest list, which leaves nothing here.
         (
             success(vec![Op::Txn(success(vec![Op::Put(put("k", ""))])), Op::Range(range("k", ""))]),
             2,
             Rejected::TooManyOps,
         ),
-        // Every key is looked at before any is compared with another.
+        // Every operation is validated before keys are checked for duplicates.
         (success(vec![Op::Put(put("k", "")), Op::Put(put("k", "")), Op::Empty]), 9, Rejected::KeyNotFound),
         (failure(vec![Op::Put(put("k", "")), Op::Put(put("k", ""))]), 9, Rejected::DuplicateKey),
     ] {
@@ -129,10 +130,10 @@ fn which_writes_conflict() {
         (vec![put_k(), del("k", "")], Err(Rejected::DuplicateKey)),
         (vec![del("a", "k"), put_k(), del("k\0", "z")], Ok(())),
         (vec![del("a", "c"), del("b", "l"), put_k()], Err(Rejected::DuplicateKey)),
-        // "From this key on" is an interval that ends before it begins.
+        // An open-ended delete is treated as an inverted interval.
         (vec![del("a", "\0"), put_k()], Ok(())),
         (vec![del("k", "\0"), put_k()], Ok(())),
-        // A delete of an inner transaction meets puts of later ones, not of earlier ones.
+        // A nested transaction's delete conflicts with puts of later ones, not of earlier ones.
         (vec![Op::Txn(success(vec![put_k()])), Op::Txn(success(vec![del("k", "")]))], Ok(())),
         (vec![Op::Txn(success(vec![del("k", "")])), Op::Txn(success(vec![put_k()]))], Err(Rejected::DuplicateKey)),
         (vec![Op::Txn(failure(vec![del("k", "")])), put_k()], Err(Rejected::DuplicateKey)),
@@ -142,7 +143,7 @@ fn which_writes_conflict() {
     }
 }
 
-/// With a plain look at every pair, this test would not end.
+/// A pairwise check would not finish this test.
 #[test]
 fn a_hostile_transaction_is_checked_in_near_linear_time() {
     let key = |i: u32| format!("{i:08}");

@@ -1,5 +1,7 @@
-//! Watching against slow twins: the interval tree against a list, fragments against etcd's loop, and all watchers together against the whole history,
-//! with streams that are full, chunks of any size, a window that overflows, and compactions.
+//! Property tests of the watch machinery against reference implementations.
+//!
+//! The interval tree is compared with a list, fragmentation with etcd's loop, and all watchers together with the full
+//! history. The last test covers full streams, chunks of any size, window overflow and compactions.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -22,7 +24,7 @@ fn range_end() -> impl Strategy<Value = Bytes> {
     prop_oneof![Just(Bytes::new()), Just(Bytes::from_static(b"\0")), key(), key()]
 }
 
-/// A range that is not empty.
+/// A non-empty key range.
 fn range() -> impl Strategy<Value = KeyRange> {
     (key(), key(), any::<bool>()).prop_filter_map("empty", |(key, end, open)| {
         let end = if open { Bytes::from_static(b"\0") } else { end };
@@ -69,7 +71,8 @@ proptest! {
     }
 }
 
-/// etcd's loop, in its own shape: add an event, take it out again if that was too much.
+/// Reference implementation that mirrors etcd's loop: add an event, and remove it again if the fragment reached the
+/// limit.
 fn pieces_slow(events: &[usize], whole: usize, piece: usize, limit: usize) -> Vec<usize> {
     if whole + events.iter().sum::<usize>() < limit || events.len() < 2 {
         return vec![events.len()];
@@ -104,11 +107,11 @@ fn the_interval_tree_stays_flat() {
     assert!(tree.depth() <= 5, "{}", tree.depth());
 }
 
-/// One thing that happens.
+/// One step of a generated scenario.
 #[derive(Clone, Debug)]
 enum Act {
     Write(Vec<(Bytes, EventKind)>),
-    /// Followers are offered what was written since, or learn that the window lost it.
+    /// Sends new revisions to synced watchers. `Overflow` instead tells them that the window dropped those revisions.
     Advance,
     Overflow,
     Create {
@@ -124,7 +127,7 @@ enum Act {
         stream: u64,
         id: i64,
     },
-    /// The client takes so many messages.
+    /// The client reads up to `count` messages.
     Drain {
         stream: u64,
         count: usize,
@@ -167,7 +170,7 @@ fn act() -> impl Strategy<Value = Act> {
     ]
 }
 
-/// What a client knows of one of its watchers, and what etcd promises it.
+/// Reference model of one watcher: its parameters and the events that its client has received.
 #[derive(Debug)]
 struct Twin {
     span: KeyRange,
@@ -178,13 +181,13 @@ struct Twin {
     is_over: bool,
 }
 
-/// Everything there is, in the plainest form.
+/// The watchers under test, with the full history and the client-side models.
 #[derive(Default)]
 struct World {
     watchers: Watchers,
     history: Vec<RevisionEvents>,
     compacted: i64,
-    /// Messages on their way to each client.
+    /// Messages in flight to each client.
     queues: BTreeMap<StreamId, VecDeque<Delivery>>,
     was_full: BTreeSet<StreamId>,
     twins: BTreeMap<WatcherId, Twin>,
@@ -206,7 +209,7 @@ impl World {
         1 + self.history.len() as i64
     }
 
-    /// Runs `work` with the streams' queues as its way out.
+    /// Runs `work` with a sink that pushes deliveries onto the bounded stream queues.
     fn deliver<T>(&mut self, work: impl FnOnce(&mut Watchers, &mut dyn FnMut(Delivery) -> SendResult) -> T) -> T {
         let Self { watchers, queues, was_full, .. } = self;
         work(watchers, &mut |delivery| {
@@ -318,7 +321,8 @@ impl World {
         assert!(expected.starts_with(&twin.seen), "{twin:?}\nexpected {expected:?}");
     }
 
-    /// Reads whole revisions: at least so many rows, or to the end.
+    /// Reads whole revisions from the history until the chunk has at least `rows` changes or reaches the synced
+    /// position.
     fn catch_up(&mut self, rows: usize) {
         let compacted = self.compacted;
         self.deliver(|watchers, mut out| watchers.on_compacted(compacted, &mut out));
@@ -354,7 +358,8 @@ impl World {
         }
     }
 
-    /// A report at `revision` follows everything in the queue: by then the client has seen everything up to it.
+    /// A progress notification at `revision` is queued behind all pending messages. Once the client reads it, the
+    /// client must have received every event up to `revision`.
     fn check_progress(&self, id: WatcherId, revision: i64) {
         let twin = &self.twins[&id];
         assert!(!twin.is_over && twin.start <= revision);
@@ -367,7 +372,7 @@ impl World {
         assert_eq!(seen, expected(&self.history, twin, revision));
     }
 
-    /// Clients read everything: in the end nobody misses anything.
+    /// Drains all streams and catches up, then checks that no watcher missed an event.
     fn settle(&mut self) {
         self.advance();
         for _ in 0..1000 {
@@ -385,7 +390,7 @@ impl World {
     }
 }
 
-/// The whole history, one change after the other.
+/// The events that the watcher must receive up to revision `upto`, computed from the full history.
 fn expected(history: &[RevisionEvents], twin: &Twin, upto: i64) -> Vec<Change> {
     let since = history.iter().filter(|happened| twin.first <= happened.revision && happened.revision <= upto);
     let changes = since.flat_map(|happened| &happened.changes);
@@ -406,7 +411,7 @@ proptest! {
     }
 }
 
-/// Builds with `--cfg mutants` hold known bugs; the twin above sees each of them.
+/// Builds with `--cfg mutants` contain injected bugs. The reference model must detect each of them.
 #[cfg(mutants)]
 #[test]
 fn the_twin_sees_every_mutant() {

@@ -1,4 +1,4 @@
-//! Command lines as etcd's tools read them, and the commands that both tools have.
+//! Command-line parsing compatible with etcd's tools, and the subcommands that both tools share.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
@@ -17,7 +17,7 @@ use detcd_server::flags::value::{parse_duration, parse_whole};
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::{Format, print, print_line};
 
-/// An argument that need not be text: a key or a value.
+/// An argument that need not be UTF-8, such as a key or a value.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Word(pub(crate) Bytes);
 
@@ -31,11 +31,12 @@ impl From<OsString> for Word {
 pub(crate) enum About {
     /// Prints the version.
     Version,
-    /// Prints a script with which a shell completes commands and flags.
+    /// Prints a shell completion script.
     ///
-    /// bash, and zsh after compinit, load it by `source <(TOOL completion SHELL)`; fish by `TOOL completion fish | source`.
+    /// In bash, or in zsh after compinit, load it with `source <(TOOL completion SHELL)`. In fish, use `TOOL completion
+    /// fish | source`.
     Completion { shell: Shell },
-    /// Writes the manual pages into a directory.
+    /// Writes the man pages to a directory.
     #[command(hide = true)]
     Manual { directory: PathBuf },
 }
@@ -49,7 +50,8 @@ impl About {
             }
             Self::Version => print_line(format!("{name} version: {}\nAPI version: 3.7", env!("CARGO_PKG_VERSION"))),
             Self::Completion { shell } => {
-                // Only here: a format that is none is refused with an exit code of its own.
+                // Restrict the values only for completion. At run time an unknown format must fail with its own exit
+                // code.
                 let formats = Format::value_variants().iter().filter_map(Format::to_possible_value);
                 tool = tool.mut_arg("write_out", |flag| flag.value_parser(PossibleValuesParser::new(formats)));
                 let mut script = Vec::new();
@@ -62,7 +64,8 @@ impl About {
     }
 }
 
-/// Lets a command take what Go's parser takes: beginnings of commands, `--switch=false`, a flag twice, values that begin with a dash.
+/// Makes a command accept what Go's parser accepts: subcommand prefixes, `--switch=false`, repeated flags, and values
+/// that begin with a dash.
 pub(crate) fn lenient(command: Command) -> Command {
     let command = command.infer_subcommands(true).args_override_self(true);
     command.mut_subcommands(lenient).mut_args(|argument| match argument.get_action() {
@@ -77,7 +80,7 @@ pub(crate) fn lenient(command: Command) -> Command {
     })
 }
 
-/// Moves flags behind the last subcommand, because cobra accepts a subcommand's flags anywhere on the line.
+/// Moves flags after the last subcommand, because cobra accepts a subcommand's flags anywhere on the line.
 pub(crate) fn flags_last(tool: &Command, words: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let given: Vec<OsString> = words.into_iter().collect();
     let mut words = given.iter().cloned();
@@ -90,7 +93,7 @@ pub(crate) fn flags_last(tool: &Command, words: impl IntoIterator<Item = OsStrin
             path.push(word);
             continue;
         }
-        // Mistakes are left to the parser, which names them.
+        // Leave invalid arguments in place for the parser to report.
         let Some(flag) = find_flag(command, &text).or_else(|| find_flag(tool, &text)) else { return given };
         let has_value = if text.starts_with("--") { text.contains('=') } else { 2 < text.len() };
         flags.push(word);
@@ -101,13 +104,13 @@ pub(crate) fn flags_last(tool: &Command, words: impl IntoIterator<Item = OsStrin
     path.into_iter().chain(flags).chain(words).collect()
 }
 
-/// By its name, an alias or an unambiguous prefix.
+/// Finds a subcommand by name, alias or unambiguous prefix.
 fn subcommand<'a>(command: &'a Command, word: &str) -> Option<&'a Command> {
     let mut prefixed = command.get_subcommands().filter(|each| each.get_name().starts_with(word));
     command.find_subcommand(word).or_else(|| prefixed.next().filter(|_| prefixed.next().is_none()))
 }
 
-/// The flag that `word` names, in `command` or any command below it.
+/// Finds the flag named by `word` in `command` or any of its subcommands.
 fn find_flag<'a>(command: &'a Command, word: &str) -> Option<&'a Arg> {
     let name = word.strip_prefix('-')?;
     let is_named = |flag: &&Arg| match name.strip_prefix('-') {
@@ -117,7 +120,8 @@ fn find_flag<'a>(command: &'a Command, word: &str) -> Option<&'a Arg> {
     command.get_arguments().find(is_named).or_else(|| command.get_subcommands().find_map(|each| find_flag(each, word)))
 }
 
-/// What comes of a command line that asks for help, or cannot be read. `bad_flag` is for wrong flags and commands.
+/// Converts a clap error, including a help or version request, to a failure. `bad_flag` is the exit code for invalid
+/// flags and subcommands.
 pub(crate) fn refusal(error: &clap::Error, bad_flag: Exit) -> Failure {
     let text = error.render().to_string();
     let is_about_flag = error.get(ContextKind::InvalidArg).is_some_and(|name| name.to_string().starts_with('-'));
@@ -136,12 +140,12 @@ pub(crate) fn refusal(error: &clap::Error, bad_flag: Exit) -> Failure {
     exit.because(text.trim_start_matches("error: ").trim_end())
 }
 
-/// A flag's number as Go writes it: also `1_000`, `0x10`, and `010` for eight.
+/// Parses an integer flag with Go's syntax, including `1_000`, `0x10` and octal `010`.
 pub(crate) fn number<T: TryFrom<i128>>(text: &str) -> Result<T, &'static str> {
     T::try_from(parse_whole(text).map_err(|_| "it is not a whole number of 64 bits")?).map_err(|_| "it is out of range")
 }
 
-/// A time as Go writes it.
+/// Parses a non-negative duration with Go's syntax.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     let nanos = parse_duration(text.trim()).map_err(|cause| format!("{cause}; write it like 500ms, 5s or 1m30s"))?;
     u64::try_from(nanos).map(Duration::from_nanos).map_err(|_| "it is below zero".to_owned())

@@ -1,4 +1,4 @@
-//! How a tool ends when it has not done its work: etcd's exit code and text, and what to do next.
+//! Command failures: an etcd-compatible exit code and message, and an optional hint.
 
 use std::fmt::Display;
 use std::process::ExitCode;
@@ -7,14 +7,14 @@ use crate::output::note;
 
 pub(crate) type Outcome<T = ()> = Result<T, Failure>;
 
-/// An exit code.
+/// A process exit code.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Exit(pub(crate) u8);
 
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) exit: Exit,
-    /// Empty if all has been said.
+    /// Empty if the error has already been printed.
     pub(crate) message: String,
     pub(crate) hint: Option<String>,
 }
@@ -28,7 +28,7 @@ impl Exit {
     pub(crate) const INTERRUPTED: Self = Self(5);
     pub(crate) const IO: Self = Self(6);
     pub(crate) const BAD_ARGUMENTS: Self = Self(128);
-    /// What a shell sees of a process that SIGPIPE has ended.
+    /// The status that a shell reports for a process killed by SIGPIPE.
     pub(crate) const CLOSED_PIPE: Self = Self(141);
 
     pub(crate) fn because(self, message: impl Display) -> Failure {
@@ -39,7 +39,7 @@ impl Exit {
         self.because("")
     }
 
-    /// The same failure with this exit code.
+    /// Converts `failure` and replaces its exit code with this one.
     pub(crate) fn instead(self, failure: impl Into<Failure>) -> Failure {
         Failure { exit: self, ..failure.into() }
     }
@@ -50,12 +50,12 @@ impl Failure {
         Self { hint: Some(hint.into()), ..self }
     }
 
-    /// Puts the message in brackets behind what was tried.
+    /// Prefixes the message with the failed operation, and puts the original message in parentheses.
     pub(crate) fn context(self, tried: impl Display) -> Self {
         Self { message: format!("{tried} ({})", self.message), ..self }
     }
 
-    /// Tells of a failure after which the tool goes on.
+    /// Prints the message and the hint to stderr, without exiting.
     pub(crate) fn tell(&self) {
         if !self.message.is_empty() {
             note(&self.message);
@@ -66,7 +66,7 @@ impl Failure {
     }
 }
 
-/// The last words of a tool.
+/// Prints the failure, if any, and returns the process exit code.
 pub(crate) fn finish(outcome: Outcome) -> ExitCode {
     let Err(mut failure) = outcome else { return ExitCode::SUCCESS };
     if !failure.message.is_empty() {

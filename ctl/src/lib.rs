@@ -1,8 +1,14 @@
-//! The command-line tools: `detcdctl` talks to members, `detcdutl` works on their files. Scripts for `etcdctl` and `etcdutl` run with them.
+//! The command-line tools: `detcdctl` talks to members, and `detcdutl` works on their files. Both can replace `etcdctl`
+//! and `etcdutl` in scripts.
 //!
-//! Invariant: what a script reads is etcd's to the byte: standard output that is no terminal, and the exit code. What is added for people goes to a terminal or to standard error.
+//! Invariant: everything a script reads is byte-identical to etcd's tools, namely non-terminal stdout and the exit
+//! code. Extra output for humans goes to a terminal or to stderr.
 //!
-//! Reading order: `failure` (how a tool ends), `command_line`, `output`; then `client` and [`commands`] for `detcdctl`, [`offline`] for `detcdutl`; `usage` is `top` of both.
+//! Reading order:
+//! - Shared: `failure` (errors and exit codes), `command_line`, `output`.
+//! - `detcdctl`: `client`, then [`commands`].
+//! - `detcdutl`: [`offline`].
+//! - `usage`: the `top` report of both tools.
 
 mod client;
 mod command_line;

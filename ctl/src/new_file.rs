@@ -1,4 +1,5 @@
-//! A file that gets its name, and takes the place of an earlier one, only when it is whole and durable. Only its owner may read it.
+//! Atomic file creation: the file is renamed into place only when it is complete and durable. Only its owner can read
+//! it.
 
 use std::fs::{self, File};
 use std::io;
@@ -6,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use tempfile::NamedTempFile;
 
-/// Removed when it is dropped.
+/// A temporary file that is removed on drop unless it was committed.
 pub(crate) struct NewFile {
     staged: NamedTempFile,
     path: PathBuf,
@@ -14,7 +15,7 @@ pub(crate) struct NewFile {
 
 impl NewFile {
     pub(crate) fn create(path: &Path) -> io::Result<Self> {
-        // A rename would put a file in the place of /dev/null.
+        // Without this check, the rename could replace a special file such as /dev/null.
         if fs::metadata(path).is_ok_and(|found| !found.is_file()) {
             return Err(io::Error::other("it is no regular file"));
         }

@@ -1,6 +1,6 @@
-//! What fills a store, and what is written to it: the report of `top`, of a cluster or of a file.
+//! The `top` report of storage use and writes, for a live cluster or a file.
 //!
-//! Every key is held in memory, no value.
+//! All keys are held in memory, but no values.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -16,18 +16,19 @@ use crate::output::{Printer, table, text};
 
 #[derive(Args, Debug)]
 pub(crate) struct UsageOptions {
-    /// Only the keys that begin so.
+    /// Includes only keys with this prefix.
     #[arg(default_value = "", hide_default_value = true)]
     pub(crate) prefix: Word,
-    /// Groups keys by so many parts of their path behind the prefix. Without it 2, and 1 behind a prefix; keys of Kubernetes by their resource.
+    /// Number of path segments after the prefix to group keys by. Defaults to 2, or to 1 with a prefix; Kubernetes keys
+    /// are grouped by resource.
     #[arg(long, value_parser = value_parser!(u8).range(1..))]
     depth: Option<u8>,
-    /// Rows of each table; 0 for all.
+    /// Maximum number of rows per table; 0 means no limit.
     #[arg(long, default_value_t = 10)]
     limit: usize,
 }
 
-/// Keys that are alive with their bytes, and changes with theirs.
+/// The count and size of live keys, and the count and size of writes.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Totals {
     pub(crate) keys: u64,
@@ -38,13 +39,13 @@ pub(crate) struct Totals {
 
 #[derive(Default)]
 pub(crate) struct Usage {
-    /// With the lease of each.
+    /// The totals and the lease ID of each key.
     keys: BTreeMap<Box<[u8]>, (Totals, i64)>,
 }
 
-/// One table: figures, and last what they are of.
+/// One table of the report. Each row has numeric columns followed by a name.
 pub(crate) struct Section {
-    /// In JSON.
+    /// The section's key in JSON output.
     pub(crate) name: &'static str,
     pub(crate) head: &'static [&'static str],
     pub(crate) rows: Vec<(Vec<u64>, String)>,
@@ -67,7 +68,7 @@ impl Totals {
 }
 
 impl Usage {
-    /// A put, or without a value a delete.
+    /// Records a put, or a delete if `value` is `None`.
     pub(crate) fn on_write(&mut self, key: &[u8], value: Option<&[u8]>, lease: i64) {
         let (totals, leased) = self.keys.entry(key.into()).or_default();
         let bytes = (key.len() + value.unwrap_or_default().len()) as u64;
@@ -83,7 +84,7 @@ impl Usage {
         });
     }
 
-    /// Only the keys that were written.
+    /// Returns a copy with only the keys that were written.
     pub(crate) fn changed(&self) -> Self {
         let changed = self.keys.iter().filter(|(_, (totals, _))| totals.writes > 0);
         Self { keys: changed.map(|(key, facts)| (key.clone(), *facts)).collect() }
@@ -122,7 +123,7 @@ impl Usage {
 }
 
 impl UsageOptions {
-    /// The rows that are shown: those that weigh most.
+    /// Sorts rows by descending weight and keeps the first `--limit`.
     pub(crate) fn first<T, W: Ord>(
         &self,
         all: impl IntoIterator<Item = T>,
@@ -139,7 +140,7 @@ impl UsageOptions {
     fn group<'a>(&self, key: &'a [u8]) -> &'a [u8] {
         let given = self.prefix.0.len().min(key.len());
         let second = key.strip_prefix(b"/registry/").and_then(|rest| rest.split(|byte| *byte == b'/').next());
-        // Custom resources stand behind their group, which is a domain.
+        // Custom resources are nested under their API group, which is a domain name.
         let usual = if given > 0 { 1 } else { 2 + u8::from(second.is_some_and(|part| part.contains(&b'.'))) };
         let ends = (given + 1..key.len()).filter(|place| key[*place] == b'/');
         &key[..ends.take(self.depth.unwrap_or(usual).into()).last().map_or(given, |slash| slash + 1)]
@@ -166,7 +167,8 @@ impl Section {
     }
 }
 
-/// Prints a report, or as much as fits on a `screen`. `summary` is its first lines, `facts` the same in JSON.
+/// Prints a report, truncated to `screen` if there is one. `summary` is its first lines, and `summary_json` holds the
+/// same data as JSON.
 pub(crate) fn print(
     printer: Printer,
     summary: &str,
@@ -182,7 +184,7 @@ pub(crate) fn print(
             drawn.fold(format!("{summary}\n"), |text, table| text + "\n" + &table)
         };
         let Some(screen) = screen else { return with_rows(usize::MAX) };
-        // The longest tables are shortened first, and only then do the last ones go.
+        // Shorten the longest tables first. Drop the last tables only if one row each does not fit.
         let whole = (2..screen.rows).rev().map(with_rows).find(|text| screen.cut(text) == *text);
         whole.unwrap_or_else(|| screen.cut(&with_rows(1)))
     };

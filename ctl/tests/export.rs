@@ -1,4 +1,4 @@
-//! A member's directory as etcd's: what is in it, when there is none, and that it can be imported again.
+//! Tests of `detcdutl export`: the contents of an export, and the cases in which it is refused.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -16,7 +16,7 @@ use detcd_io::store::lmdb::Lmdb;
 
 use crate::common::{golden, rows};
 
-/// A stopped member's directory with the rows of a database that etcd wrote, and its log.
+/// Builds a stopped member's directory from the rows and WAL of a golden etcd directory.
 fn member(root: &Path) -> MemberPaths {
     let places = MemberPaths::new(root.join("data"), None);
     for directory in [places.store(), places.snap(), places.wal_dir.clone()] {
@@ -66,13 +66,13 @@ fn an_export_has_every_row_and_file() {
     assert_eq!(names, ["member"], "nothing is left over");
 }
 
-/// An etcd that leads would renew them for no more than what is left.
+/// With a TTL checkpoint, an etcd leader would renew a lease only for its remaining TTL.
 #[test]
 fn leases_leave_with_all_of_their_time() {
     let root = tempfile::tempdir().unwrap();
     let (places, output) = (member(root.path()), root.path().join("out"));
     let key = |id: u8| [0, 0, 0, 0, 0, 0, 0, id];
-    // leasepb.Lease: its id, granted for 60 s, of which 7 are left, or nothing is said.
+    // Encoded leasepb.Lease values with a TTL of 60 s: one with 7 s remaining, one without a checkpoint.
     let lease = |id: u8, value: &[u8]| RawRow {
         bucket: Bucket::Lease,
         key: key(id).to_vec().into(),
@@ -112,7 +112,7 @@ fn what_may_not_be_exported_is_refused_and_writes_nothing() {
     fs::write(places.etcd_store(), b"").unwrap();
     assert!(error(&places, &output).contains("holds a database of etcd"));
     fs::remove_file(places.etcd_store()).unwrap();
-    // A store that is behind the log's mark: etcd would not start on it.
+    // A store that is behind the WAL's newest snapshot record; etcd would not start on it.
     let applied = RawRow {
         bucket: Bucket::Meta,
         key: detcd_io::store::buckets::APPLIED_INDEX.into(),
@@ -133,7 +133,7 @@ fn what_may_not_be_exported_is_refused_and_writes_nothing() {
 fn a_failure_half_way_leaves_nothing() {
     let root = tempfile::tempdir().unwrap();
     let (places, output) = (member(root.path()), root.path().join("out"));
-    // A directory where a file is to be copied.
+    // Put a directory where the export expects a file to copy.
     fs::create_dir(places.snap().join("0000000000000009-0000000000000009.snap")).unwrap();
     assert!(error(&places, &output).contains("0000000000000009.snap"));
     assert_eq!(fs::read_dir(&output).unwrap().count(), 0);

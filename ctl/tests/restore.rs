@@ -1,4 +1,6 @@
-//! `detcdutl snapshot restore`: what it keeps, what it refuses, and what it leaves behind. `make conformance` compares with etcdutl, and starts members.
+//! Tests of `detcdutl snapshot restore`: what it preserves, rejects and leaves on disk.
+//!
+//! `make conformance` compares it with etcdutl and starts members on the result.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -11,7 +13,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::common::{golden, rows};
 
-/// Restores the file `backup` to `d`. Answers the exit code and what was said.
+/// Restores `backup` into the directory `d`. Returns the exit code and stderr.
 fn restore(root: &Path, backup: &[u8], flags: &str) -> (i32, String) {
     fs::write(root.join("backup"), backup).unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_detcdutl"));
@@ -70,7 +72,7 @@ fn what_is_refused_is_told_by_its_cause_and_leaves_nothing() {
         let root = tempfile::tempdir().unwrap();
         let (code, said) = restore(root.path(), backup, flags);
         assert!(code == expected && said.contains(cause), "{flags}: {code}, {said}");
-        // It goes only if it is empty.
+        // This succeeds only if the directory is empty.
         let _ = fs::remove_dir(root.path().join("d"));
         assert_eq!(names(root.path()), ["backup"], "{flags}");
     }

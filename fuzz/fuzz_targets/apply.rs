@@ -1,4 +1,4 @@
-//! Any requests, applied by the engine and by its slow twin.
+//! Fuzzes the apply engine against its reference implementation with arbitrary requests.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

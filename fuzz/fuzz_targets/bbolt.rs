@@ -1,4 +1,4 @@
-//! Any bytes as a database file.
+//! Fuzzes the bbolt reader with arbitrary bytes as a database file.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,4 +1,4 @@
-//! Any tree of files and any rows of a store as the place that a member starts on.
+//! Fuzzes member startup with an arbitrary file tree and arbitrary store rows.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,4 +1,4 @@
-//! Any text as a command line, an environment and a configuration file.
+//! Fuzzes configuration parsing with an arbitrary command line, environment and configuration file.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

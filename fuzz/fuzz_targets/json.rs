@@ -1,4 +1,4 @@
-//! Any text as requests in JSON.
+//! Fuzzes the parsing of JSON requests with arbitrary text.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,4 +1,4 @@
-//! Any bytes as what another member says.
+//! Fuzzes the peer protocol with arbitrary bytes from another member.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,4 +1,4 @@
-//! Any bytes as an unauthenticated HTTP, gateway or gRPC request to a running member.
+//! Fuzzes a running member with arbitrary unauthenticated HTTP, gateway and gRPC requests.
 #![no_main]
 
 use std::sync::LazyLock;

@@ -1,4 +1,4 @@
-//! Any bytes as a `.snap` file.
+//! Fuzzes the `.snap` file reader with arbitrary bytes.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

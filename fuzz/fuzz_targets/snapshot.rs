@@ -1,4 +1,4 @@
-//! Any bytes as a snapshot that another member sends.
+//! Fuzzes the snapshot receiver with arbitrary bytes from another member.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

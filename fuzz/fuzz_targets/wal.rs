@@ -1,4 +1,4 @@
-//! Any bytes as the files of a log.
+//! Fuzzes WAL decoding and repair with arbitrary bytes as segment files.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

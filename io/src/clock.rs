@@ -1,6 +1,7 @@
-//! The only clock: monotonic time for timers, wall time for ids and logs.
+//! The member's only source of time: monotonic time for timers, wall-clock time for IDs and logs.
 //!
-//! Monotonic time is tokio's, so that simulated time needs no other code. Wall time is drawn where a request-id generator is seeded, and for those who watch the member.
+//! Monotonic time comes from tokio, so the simulator needs no separate code. Wall-clock time is used only to seed the
+//! request ID generator and for monitoring.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -10,33 +11,35 @@ use std::time::{SystemTime, UNIX_EPOCH};
 pub use tokio::time::Instant;
 use tokio::time::Sleep;
 
-/// Milliseconds since 1970 by the wall clock; 0 if the clock stands before that.
+/// Milliseconds since the Unix epoch, or 0 if the system clock is set earlier than that.
 #[must_use]
 pub fn wall_millis() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Waits until then, or for ever.
+/// Sleeps until the deadline, or forever if there is none.
 pub(crate) async fn due(due: Option<Instant>) {
     match due {
-        // A timer would take a millisecond.
+        // Even an expired timer would take a millisecond to fire.
         Some(due) if due <= Instant::now() => {}
         Some(due) => tokio::time::sleep_until(due).await,
         None => std::future::pending().await,
     }
 }
 
-/// What a loop sleeps by that waits again and again until nearly the same moment: one timer, set anew only when it would ring too late.
+/// A reusable timer for a loop that repeatedly waits for nearly the same deadline. It is reset only if it would
+/// otherwise fire too late.
 #[derive(Debug, Default)]
 pub struct Alarm {
     sleep: Option<Pin<Box<Sleep>>>,
-    /// When the timer rings, if it has not since it was set.
+    /// When the timer fires. `None` if it has fired since it was last set.
     at: Option<Instant>,
 }
 
 impl Alarm {
-    /// Waits until `due`, forever without one. The task may be woken before, for a moment that an earlier wait had asked for.
+    /// Waits until `due`, or forever if it is `None`. The task may be woken spuriously at the deadline of an earlier
+    /// wait.
     pub async fn until(&mut self, due: Option<Instant>) {
         match due {
             Some(due) => poll_fn(|context| self.poll(due, context)).await,
@@ -68,7 +71,7 @@ mod tests {
 
     use super::*;
 
-    /// Waits on the alarm until a moment, at most for an hour, and answers how long it took.
+    /// Waits on the timer for at most an hour, and returns the elapsed time.
     async fn slept(alarm: &mut Alarm, due: Instant) -> Duration {
         let began = Instant::now();
         tokio::time::timeout(Duration::from_secs(3600), alarm.until(Some(due))).await.expect("it rings");

@@ -1,11 +1,15 @@
-//! Copies of the store as etcd's database file, for those who take it away: a snapshot is first made here, whole, in a file without a name, and read from there. So nobody's slowness holds a
-//! read transaction open, and memory does not grow with the store.
+//! Produces snapshots of the store in etcd's database format.
 //!
-//! One copy is made at a time, in chunks with rests between, each synced, so that little of it is ever in the system's memory for a sync of the log to wait for. What was made is read between the
-//! chunks. It owns a thread in production because its calls block.
+//! A snapshot for a client is first written in full to an unlinked file and then read from there. A slow client
+//! therefore never holds a read transaction open, and memory use does not grow with the store.
 //!
-//! A member gets a *stream* instead, of that file or of rows, which needs no disk and no rests. That does hold a read transaction, but only for a time that follows from its size: then it is given up, and the next
-//! copy for a member is a file.
+//! One copy is built at a time, in chunks with pauses in between. Each chunk is fsynced, so that a WAL fsync never
+//! waits for many dirty pages. Reads of finished copies are served between chunks. In production the copier has its own
+//! thread, because its calls block.
+//!
+//! A peer gets a *stream* of that file or of rows instead, which needs no disk space and no pauses. A stream does hold
+//! a read transaction, with a timeout that depends on its size. After a timeout the stream is aborted, and the next
+//! copy for a peer is a file.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -33,39 +37,38 @@ use crate::store::online_copy::{Chunk, CopyPause};
 use crate::store::row_stream::RowEncoder;
 use crate::store::snapshot_metadata::read_metadata;
 
-/// How long a stream may hold the store, besides the time that its bytes take at the least rate.
+/// A stream's timeout is this base plus the time to transfer its bytes at the minimum rate.
 const STREAM_PATIENCE: Duration = Duration::from_secs(10);
 const STREAM_BYTES_PER_SECOND_LEAST: u64 = 10 << 20;
 
-/// Why there is no copy, or no more of it.
+/// An error creating or reading a copy.
 #[derive(Debug, thiserror::Error)]
 pub enum CopyError {
-    /// The member is stopping.
     #[error("the member is stopping")]
     Stopping,
-    /// Too many wait for theirs.
+    /// Too many requests are waiting for a copy.
     #[error("too many copies are asked for")]
     TooMany,
-    /// A stream was not read in time.
+    /// A stream was not read before its timeout.
     #[error("the copy was read too slowly; the next one is made on the disk first")]
     TooSlow,
-    /// The disk refused it, or the store cannot be read.
+    /// Writing the file or reading the store failed.
     #[error(transparent)]
     Failed(#[from] Fault),
 }
 
 type MadeAnswer = oneshot::Sender<Result<Slot, CopyError>>;
 
-/// What a store travels as.
+/// The wire format of a snapshot.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Format {
-    /// etcd's database file, which every member takes.
+    /// etcd's database file, which every member accepts.
     Bbolt,
-    /// Its rows ([`crate::store::row_stream`]), for a member that says it takes them.
+    /// A row stream ([`crate::store::row_stream`]), for a member that advertises support for it.
     Rows,
 }
 
-/// How a copy is kept.
+/// Whether a copy is written to a file or streamed.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Form {
     File,
@@ -78,20 +81,21 @@ enum Ask {
     Read { id: u64, offset: u64, bytes: usize, answer: oneshot::Sender<Result<Bytes, CopyError>> },
 }
 
-/// The way to the copier. Clones share it.
+/// Sends requests to the copier. Clones share the queue.
 #[derive(Clone, Debug)]
 pub struct CopierHandle {
     asks: mpsc::Sender<Ask>,
 }
 
-/// A copy that was made. Soon after it is dropped its room on the disk is free again.
+/// A finished copy. Its disk space is reclaimed soon after it is dropped.
 #[derive(Debug)]
 pub struct StoreCopy {
     asks: mpsc::Sender<Ask>,
     slot: Slot,
 }
 
-/// The place of one copy, from its making on: nobody who gives up, and no answer that is lost, keeps it.
+/// Occupies one of the limited slots for copies. Dropping it frees the slot, even if the request was cancelled or the
+/// response was lost.
 #[derive(Debug)]
 struct Slot {
     ended: mpsc::Sender<u64>,
@@ -101,37 +105,37 @@ struct Slot {
     snapshot: Snapshot,
 }
 
-/// The task that copies.
+/// The task that builds copies and serves reads of them.
 pub struct Copier<B: Backend, D: Disk> {
     store: B,
     disk: D,
-    /// Where its files are for the moment in which they have a name.
+    /// Where its temporary files are created before they are unlinked.
     directory: PathBuf,
-    /// What is copied between two looks at requests.
+    /// How much is copied between two polls of the request queue.
     chunk: Chunk,
     asks: mpsc::Receiver<Ask>,
     ended: (mpsc::Sender<u64>, mpsc::Receiver<u64>),
     copies: Copies<B::Frozen, D::File>,
     making: Option<Making<B::Frozen, D::File>>,
     waiting: VecDeque<(Form, MadeAnswer)>,
-    /// The number of the newest copy.
+    /// The ID of the newest copy.
     newest: u64,
     writing: Writing,
 }
 
-/// The copies that were made.
+/// The finished copies.
 struct Copies<R, F> {
     made: BTreeMap<u64, Made<R, F>>,
-    /// Files that nobody needs any more, and when the next piece of the first one is given back.
+    /// Dropped files that are being truncated, each with the time of its next step. Only the first one is advanced.
     leaving: VecDeque<(Instant, Shrinking<F>)>,
     /// Whether the last stream was read too slowly.
     was_too_slow: bool,
 }
 
-/// One of them.
+/// Where a finished copy is read from.
 enum Made<R, F> {
     File(F),
-    /// With the time at which it is given up.
+    /// With the deadline at which it is aborted.
     Stream(Box<ExportStream<R>>, Instant),
     Rows(Box<RowEncoder<R>>, Instant),
     GivenUp,
@@ -186,7 +190,7 @@ impl<R: Frozen, F: File> Copies<R, F> {
         }
     }
 
-    /// Best effort: where it fails, the room comes back when the file is closed.
+    /// Queues a file for incremental truncation. Best effort: on failure, closing the file frees the space.
     async fn leave(&mut self, file: F) {
         match Shrinking::begin(file).await {
             Ok(shrinking) => self.leaving.push_back((Instant::now(), shrinking)),
@@ -207,12 +211,12 @@ impl<R: Frozen, F: File> Copies<R, F> {
     }
 }
 
-/// Whether anybody writes.
+/// Tracks whether the member is applying writes, which determines the pause between chunks.
 struct Writing {
     gauges: Arc<Gauges>,
-    /// What was applied at the last look.
+    /// The applied index at the last check.
     applied: Index,
-    /// When that had changed.
+    /// When the applied index was last seen to change.
     since: Instant,
 }
 
@@ -230,13 +234,13 @@ struct Making<R, F> {
     frozen: R,
     snapshot: Snapshot,
     export: Export,
-    /// None for a stream, which is only measured.
+    /// `None` for a stream, where this pass only computes the file's metas and size.
     file: Option<(F, PathBuf)>,
     due: Instant,
     answer: MadeAnswer,
 }
 
-/// Makes a copier and the way to it. It copies a `chunk` at a time.
+/// Creates a copier and its handle. It copies one `chunk` at a time.
 pub fn copier<B: Backend, D: Disk>(
     store: B,
     disk: D,
@@ -262,15 +266,16 @@ pub fn copier<B: Backend, D: Disk>(
 }
 
 impl CopierHandle {
-    /// Copies the store as its last committed batch left it, or a later one.
+    /// Copies the store as of its last committed batch or a later one.
     ///
     /// # Errors
-    /// There is no room, or the member is stopping.
+    /// The disk is full, or the member is stopping.
     pub async fn make(&self) -> Result<StoreCopy, CopyError> {
         self.make_as(Form::File).await
     }
 
-    /// The same for another member, which reads it once, in order, and at once. After one that was read too slowly it is a bbolt file, whatever `format` says.
+    /// Creates a copy for a peer, which must read it promptly, once, and in order. If the previous stream timed out,
+    /// the copy is a bbolt file regardless of `format`.
     ///
     /// # Errors
     /// As [`Self::make`].
@@ -287,25 +292,25 @@ impl CopierHandle {
 }
 
 impl StoreCopy {
-    /// What its bytes are.
     #[must_use]
     pub const fn format(&self) -> Format {
         self.slot.format
     }
 
-    /// The length of a bbolt file. Of rows it is only what they take in the store.
+    /// The length of a bbolt file. For a row stream, only an estimate: the space that the rows use in the store.
     #[must_use]
     pub const fn size_bytes(&self) -> u64 {
         self.slot.size_bytes
     }
 
-    /// Where in the log the copied store stands, and who the members were there.
+    /// The log position of the copy and the Raft configuration at that position.
     #[must_use]
     pub const fn snapshot(&self) -> &Snapshot {
         &self.slot.snapshot
     }
 
-    /// So many bytes from `offset` on, or as many as there are. A stream may give fewer, and none only at its end.
+    /// Reads up to `bytes` bytes at `offset`. A stream may return fewer before its end, but an empty result means the
+    /// end.
     ///
     /// # Errors
     /// The disk failed, or the member is stopping.
@@ -319,13 +324,13 @@ impl StoreCopy {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        // There is a place for each copy; if the copier is gone, so are its files.
+        // The channel has capacity for every copy. If the copier has exited, its files are already closed.
         let _ = self.ended.try_send(self.id);
     }
 }
 
 impl<B: Backend, D: Disk> Copier<B, D> {
-    /// Works until nobody can ask any more.
+    /// Runs until all handles and copies are dropped.
     pub async fn run(mut self) {
         loop {
             tokio::select! {
@@ -335,7 +340,7 @@ impl<B: Backend, D: Disk> Copier<B, D> {
                 ask = self.asks.recv() => match ask {
                     Some(Ask::Make { form, answer }) => self.on_make(form, answer),
                     Some(Ask::Read { id, offset, bytes, answer }) => {
-                        // Whoever gave up a reading and dropped the copy waits for no answer.
+                        // The reader cancelled the read and dropped the copy, so it expects no response.
                         let Some(made) = self.copies.made.get_mut(&id) else { continue };
                         let _ = answer.send(made.read(offset, bytes, (self.chunk, &self.directory)).await);
                     }
@@ -360,11 +365,11 @@ impl<B: Backend, D: Disk> Copier<B, D> {
         self.waiting.push_back((if is_stream { form } else { Form::File }, answer));
     }
 
-    /// Begins a copy if somebody waits for one and there is a place for it.
+    /// Starts the next requested copy if a slot is free.
     async fn begin_next(&mut self) {
         while self.making.is_none() && self.copies.count() < limits::COPIES_MAX {
             let Some((form, answer)) = self.waiting.pop_front() else { return };
-            // Whoever asked may be gone.
+            // The request may have been cancelled.
             if answer.is_closed() {
                 continue;
             }
@@ -393,7 +398,7 @@ impl<B: Backend, D: Disk> Copier<B, D> {
         }
     }
 
-    /// Rows need not be measured, so they are there at once.
+    /// A row stream needs no sizing pass, so it is ready immediately.
     async fn begin_rows(&mut self) -> Result<Slot, Fault> {
         let size_bytes = self.store.size().await?.in_use;
         let frozen = self.store.freeze()?;
@@ -402,14 +407,14 @@ impl<B: Backend, D: Disk> Copier<B, D> {
         Ok(self.keep(made, size_bytes, snapshot))
     }
 
-    /// Keeps the newest copy for as long as its slot lives.
+    /// Registers the newest copy until its slot is dropped.
     fn keep(&mut self, made: Made<B::Frozen, D::File>, size_bytes: u64, snapshot: Snapshot) -> Slot {
         let format = if matches!(made, Made::Rows(..)) { Format::Rows } else { Format::Bbolt };
         self.copies.made.insert(self.newest, made);
         Slot { ended: self.ended.0.clone(), id: self.newest, format, size_bytes, snapshot }
     }
 
-    /// Copies a chunk.
+    /// Copies the next chunk.
     async fn advance(&mut self) {
         let Some(mut making) = self.making.take() else { return };
         if making.answer.is_closed() {
@@ -441,7 +446,7 @@ impl<B: Backend, D: Disk> Copier<B, D> {
                     }
                 };
                 let slot = self.keep(made, size_bytes, making.snapshot);
-                // Nobody there: it comes back, is dropped, and so told to have ended.
+                // If the request was cancelled, the slot is dropped here, which releases the copy.
                 let _ = making.answer.send(Ok(slot));
             }
             Err(fault) => drop(making.answer.send(Err(fault.into()))),
@@ -449,12 +454,12 @@ impl<B: Backend, D: Disk> Copier<B, D> {
     }
 }
 
-/// How long a stream of this size may hold the store.
+/// How long a stream of this size may hold its read transaction.
 fn patience(size_bytes: u64) -> Duration {
     STREAM_PATIENCE + Duration::from_secs(size_bytes / STREAM_BYTES_PER_SECOND_LEAST)
 }
 
-/// A file that nobody sees, and nothing of which is left when the process ends.
+/// Creates an unlinked file, which disappears when the process exits.
 async fn create<D: Disk>(disk: &D, path: PathBuf) -> Result<(D::File, PathBuf), Fault> {
     let file = disk.open(&path, Access::WriteOrCreate).await.map_err(Fault::disk("create", &path))?;
     disk.remove_file(&path).await.map_err(Fault::disk("remove", &path))?;
@@ -476,7 +481,7 @@ async fn read<F: File>(file: &F, offset: u64, bytes: usize) -> io::Result<Bytes>
 }
 
 impl<R: Frozen, F: File> Making<R, F> {
-    /// Copies a chunk. Answers the file's metas and length at its end.
+    /// Copies the next chunk. After the last one, returns the file's meta pages and length.
     async fn advance(&mut self, chunk: Chunk) -> Result<Option<Finished>, Fault> {
         let finished = self.export.advance(&self.frozen, chunk)?;
         let (offset, pages) = self.export.take();

@@ -1,19 +1,19 @@
-//! What a disk can do. Everything below the data directory goes through these two traits, so that the simulator can stand in for the
-//! machine and lose what a machine may lose.
+//! The file system abstraction. All access to the data directory goes through these two traits, so that the simulator
+//! can replace the disk and lose the data that a real one may lose.
 //!
-//! The contract, which a simulated disk takes at its word:
+//! The contract, which the simulated disk enforces:
 //!
-//! * Bytes are durable only after `sync_data` or `sync_all` of their file has returned without an error. Before that a power cut may
-//!   keep all, some or none of them, cut at sector boundaries and in any order.
-//! * A directory entry – a file created, renamed or removed – is durable only after `sync_dir` of its directory has returned. Before
-//!   that a power cut may undo it, whatever was synced *inside* the file.
-//! * Hence the rule of this crate: **whoever relies on a create, rename or remove syncs the directory first**, before the next step
-//!   that would be wrong without it, and syncs a file's bytes before the rename that gives them their final name.
-//! * After a failed sync nobody knows what is on the disk: the pages may be marked clean although they were lost. The file is not
-//!   written or synced again.
+//! - Data is durable only after `sync_data` or `sync_all` on its file has succeeded. Until then, a power failure may
+//!   preserve any subset of the written sectors.
+//! - A directory entry (a create, rename or remove) is durable only after `sync_dir` on its directory has returned.
+//!   Until then, a power failure may undo it, even if the file's contents were synced.
+//! - Therefore **sync the directory before any step that depends on a create, rename or remove**, and sync a file's
+//!   contents before renaming it to its final name.
+//! - After a failed fsync the contents on disk are unknown: the kernel may mark pages clean although they were lost.
+//!   The file must not be written or synced again.
 //!
-//! The methods are async because the simulator must be able to pause inside them. The real disk blocks in place: its callers that
-//! write much (the log, the store) own a thread in production, given to them at the composition root.
+//! The methods are async so that the simulator can pause inside them. The real disk blocks the calling thread, so in
+//! production the composition root gives each heavy writer (the WAL, the store) its own thread.
 
 #[cfg(target_os = "linux")]
 mod direct;
@@ -35,48 +35,47 @@ pub(crate) use real::{allocate, free_bytes};
 /// How a file is opened.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum Access {
-    /// To read; the file must exist.
+    /// Read-only. The file must exist.
     Read,
-    /// To read and write; the file must exist.
+    /// Read-write. The file must exist.
     Write,
-    /// To read and write; made (mode 0600) if there is none, otherwise opened as it is.
+    /// Read-write. Creates the file with mode 0600 if it is missing, and never truncates it.
     WriteOrCreate,
-    /// To read and write; made (mode 0600), and an error if the name is taken.
+    /// Read-write. Creates the file with mode 0600, and fails if it exists.
     CreateNew,
 }
 
-/// What a name stands for.
+/// The type of a directory entry.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum Kind {
     /// A regular file.
     File,
     /// A directory.
     Directory,
-    /// Anything else: a socket, a device, a dangling link.
+    /// Anything else, such as a socket, a device or a dangling symlink.
     Other,
 }
 
-/// What is known of a name without opening it. Links are followed.
+/// The metadata of a path. Symlinks are followed.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Stat {
-    /// What it is.
     pub kind: Kind,
-    /// Length in bytes, of a file.
+    /// The length of a regular file.
     pub size_bytes: u64,
     /// Permission bits.
     pub mode: u32,
 }
 
-/// The answer to a request for a file's lock.
+/// The result of an attempt to lock a file.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Lock {
-    /// It is ours until the file is dropped.
+    /// The lock is held until the file is dropped.
     Taken,
-    /// Somebody else – another process, or another open file of this one – has it.
+    /// Another process, or another open file of this process, holds the lock.
     Elsewhere,
 }
 
-/// Files and directory entries.
+/// Operations on paths and directories.
 pub trait Disk: Clone + Send + Sync + 'static {
     /// An open file.
     type File: File;
@@ -84,13 +83,13 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// Opens a file.
     fn open(&self, path: &Path, access: Access) -> impl Future<Output = io::Result<Self::File>> + Send;
 
-    /// Makes a directory with mode 0700, and those above it that are missing.
+    /// Creates a directory and its missing parents with mode 0700.
     fn create_dir_all(&self, path: &Path) -> impl Future<Output = io::Result<()>> + Send;
 
     /// The names in a directory, sorted.
     fn list(&self, path: &Path) -> impl Future<Output = io::Result<Vec<OsString>>> + Send;
 
-    /// Gives a file or directory another name, replacing a file of that name.
+    /// Renames a file or directory, replacing an existing file at `target`.
     fn rename(&self, source: &Path, target: &Path) -> impl Future<Output = io::Result<()>> + Send;
 
     /// Removes a file.
@@ -99,10 +98,10 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// Removes a directory and everything in it.
     fn remove_dir_all(&self, path: &Path) -> impl Future<Output = io::Result<()>> + Send;
 
-    /// What a name stands for; `NotFound` if there is no such name.
+    /// Returns a path's metadata, or `NotFound`.
     fn stat(&self, path: &Path) -> impl Future<Output = io::Result<Stat>> + Send;
 
-    /// The one name of a file or directory that has several, by links. It must exist where there are links.
+    /// Canonicalizes a path. On a file system with symlinks, the path must exist.
     fn resolve(&self, path: &Path) -> impl Future<Output = io::Result<PathBuf>> + Send {
         let path = path.to_owned();
         async move { Ok(path) }
@@ -112,42 +111,45 @@ pub trait Disk: Clone + Send + Sync + 'static {
     fn sync_dir(&self, path: &Path) -> impl Future<Output = io::Result<()>> + Send;
 }
 
-/// One open file. Its lock, if it was taken, is dropped with it.
+/// An open file. Dropping it releases its lock.
 pub trait File: Send + Sync + 'static {
     /// Reads up to `buffer.len()` bytes; zero means the end of the file.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> impl Future<Output = io::Result<usize>> + Send;
 
-    /// The first part from `offset` on in which there may be other bytes than zero, as far as that is known without reading; `None` if there is none. The file may end before the part does.
+    /// The first range at or after `offset` that may contain non-zero bytes, determined without reading (`SEEK_DATA`).
+    /// `None` if there is none. The range may extend past the end of the file.
     fn data_from(&self, offset: u64) -> impl Future<Output = io::Result<Option<Range<u64>>>> + Send {
         async move { Ok(Some(offset..u64::MAX)) }
     }
 
-    /// Writes all the bytes, making the file longer where needed.
+    /// Writes all bytes, extending the file if needed.
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> impl Future<Output = io::Result<()>> + Send;
 
-    /// The same where the file has only zeros from `offset` on, a sync follows, and nobody reads the bytes soon.
+    /// Like `write_all_at`, for when the file contains only zeros from `offset` on, a sync follows, and the bytes will
+    /// not be read soon. This allows direct I/O.
     fn append_at(&self, bytes: &[u8], offset: u64) -> impl Future<Output = io::Result<()>> + Send {
         self.write_all_at(bytes, offset)
     }
 
-    /// Makes the bytes, and the length needed to read them back, durable.
+    /// Makes the contents durable, including the length needed to read them (`fdatasync`).
     fn sync_data(&self) -> impl Future<Output = io::Result<()>> + Send;
 
-    /// Makes the bytes and everything else known of the file durable.
+    /// Makes the contents and all metadata durable (`fsync`).
     fn sync_all(&self) -> impl Future<Output = io::Result<()>> + Send;
 
     /// The length in bytes.
     fn size(&self) -> impl Future<Output = io::Result<u64>> + Send;
 
-    /// Of a file that was removed: whether it has another name still, a hard link that somebody made.
+    /// Whether a file that was removed still has a hard link elsewhere.
     fn is_linked(&self) -> impl Future<Output = io::Result<bool>> + Send {
         async { Ok(false) }
     }
 
-    /// Cuts the file, or makes it longer with zeros that need no room yet.
+    /// Truncates the file, or extends it with a hole.
     fn set_size(&self, size_bytes: u64) -> impl Future<Output = io::Result<()>> + Send;
 
-    /// Makes the file at least this long, with zeros, and takes the room for it now: a full disk is an error here and not later.
+    /// Extends the file with zeros to at least this length and allocates the space, so that a full disk fails this call
+    /// instead of a later write.
     fn allocate(&self, size_bytes: u64) -> impl Future<Output = io::Result<()>> + Send;
 
     /// Tries to take the exclusive lock, without waiting. The file must be open for writing.
@@ -177,9 +179,9 @@ pub async fn read_all<D: Disk>(disk: &D, path: &Path, bytes_max: u64) -> io::Res
     Ok(bytes)
 }
 
-/// Writes a file whole or not at all: under a temporary name, synced, renamed, and the directory synced.
+/// Writes a file atomically: writes and syncs a temporary file, renames it, and syncs the directory.
 ///
-/// A left-over temporary file starts with `tmp`, as etcd's do, and may be removed at any start.
+/// As in etcd, temporary names start with `tmp`, and leftover files may be removed at startup.
 pub async fn write_whole<D: Disk>(disk: &D, dir: &Path, name: &str, bytes: &[u8]) -> Result<(), Fault> {
     let (staged, path) = (dir.join(format!("tmp.{name}")), dir.join(name));
     let written = async {
@@ -199,7 +201,7 @@ pub async fn write_whole<D: Disk>(disk: &D, dir: &Path, name: &str, bytes: &[u8]
     disk.sync_dir(dir).await.map_err(Fault::disk("sync", dir))
 }
 
-/// Whether there is anything of that name.
+/// Whether the path exists.
 pub async fn exists<D: Disk>(disk: &D, path: &Path) -> io::Result<bool> {
     match disk.stat(path).await {
         Ok(_) => Ok(true),
@@ -208,7 +210,7 @@ pub async fn exists<D: Disk>(disk: &D, path: &Path) -> io::Result<bool> {
     }
 }
 
-/// Where a damaged file may be set aside: `<name>.broken`, as etcd does, or a numbered one if that is taken.
+/// An unused name for a corrupt file: `<name>.broken` as in etcd, or a numbered variant if that exists.
 pub async fn free_name<D: Disk>(disk: &D, path: &Path) -> io::Result<PathBuf> {
     let mut number = 0_u64;
     loop {

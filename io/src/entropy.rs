@@ -1,30 +1,31 @@
-//! The only generator of random numbers. The engine asks for a delay range; this draws from it.
+//! The member's only random number generator. Raft specifies a range of delays, and the driver draws from it here.
 //!
-//! ChaCha seeded by the composition root: from the operating system in production, from the run's seed in simulation.
+//! The composition root seeds ChaCha from the operating system in production, and from the run's seed in simulation.
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{RngCore as _, SeedableRng as _};
 
-/// A seeded source of numbers.
+/// A seeded random number generator.
 #[derive(Clone, Debug)]
 pub struct Entropy {
     generator: ChaCha8Rng,
 }
 
 impl Entropy {
-    /// A source that repeats itself for the same seed.
+    /// A generator that is deterministic for a given seed.
     #[must_use]
     pub fn seeded(seed: u64) -> Self {
         Self { generator: ChaCha8Rng::seed_from_u64(seed) }
     }
 
-    /// A source seeded with 32 bytes.
+    /// A generator seeded with 32 bytes.
     #[must_use]
     pub fn from_bytes(seed: [u8; 32]) -> Self {
         Self { generator: ChaCha8Rng::from_seed(seed) }
     }
 
-    /// Another source, which follows from this one's seed and a number, and of which this one's numbers tell nothing.
+    /// Derives an independent generator from this one's seed and a stream number. This generator's output reveals
+    /// nothing about it.
     #[must_use]
     pub fn branch(&self, number: u64) -> Self {
         let mut generator = self.generator.clone();
@@ -32,21 +33,21 @@ impl Entropy {
         Self { generator }
     }
 
-    /// Fills an array with random bytes.
+    /// Returns an array of random bytes.
     pub fn bytes<const LENGTH: usize>(&mut self) -> [u8; LENGTH] {
         let mut bytes = [0; LENGTH];
         self.generator.fill_bytes(&mut bytes);
         bytes
     }
 
-    /// A number from `min` to `max`, both allowed.
+    /// Returns a random number in `min..=max`.
     pub fn draw(&mut self, min: u64, max: u64) -> u64 {
         assert!(min <= max);
         let span = max - min;
         if span == u64::MAX {
             return self.generator.next_u64();
         }
-        // The bias of the remainder is below one in 2^40 for any timer's range.
+        // The modulo bias is below 2^-40 for any timer range.
         min + self.generator.next_u64() % (span + 1)
     }
 }

@@ -1,7 +1,7 @@
-//! How this machine fails. A fault is never replicated and never an answer to a client: the member stops.
+//! Fatal local errors. A fault stops the member; it is never replicated or returned to a client.
 //!
-//! The invariant: there is one closed list, and each entry says what an operator needs – which file, where in it, and why. Answers
-//! that every member gives alike (`Rejected`) live in the engine and never appear here.
+//! Invariant: all faults are in one enum, and each says what an operator needs: the file, the offset and the cause.
+//! Deterministic rejections that all members agree on (`Rejected`) belong to the core and never appear here.
 
 use core::fmt;
 use std::io;
@@ -10,108 +10,97 @@ use std::path::{Path, PathBuf};
 use detcd_core::ids::{Index, MemberId, Term};
 use nix::errno::Errno;
 
-/// A failure of this machine.
+/// A fatal local error.
 ///
-/// Closed on purpose: a new way to fail is a new variant here, so that every place that sorts faults is seen by the compiler.
+/// Deliberately exhaustive: a new failure mode is a new variant, so the compiler finds every place that matches on
+/// faults.
 #[derive(Debug, thiserror::Error)]
 pub enum Fault {
-    /// The operating system refused or failed a call on a file or directory.
+    /// A system call on a file or directory failed.
     #[error("cannot {op} {}: {source}", .path.display())]
     Disk {
-        /// The file or directory.
         path: PathBuf,
-        /// What was tried, as a verb: "open", "write", "sync".
+        /// The operation, as a verb: "open", "write", "sync".
         op: &'static str,
-        /// What the system said.
         source: io::Error,
     },
-    /// A file holds bytes that it cannot lawfully hold.
+    /// A file's contents are invalid.
     #[error("{} is damaged at byte {offset}: {cause}", .file.display())]
     Corrupt {
-        /// The file.
         file: PathBuf,
-        /// Where in the file the damage shows.
+        /// The byte offset at which the corruption was detected.
         offset: u64,
-        /// What is wrong there.
         cause: String,
     },
-    /// A committed entry says what no command says. A later version may have written it; skipping it would be silent damage.
+    /// A committed entry cannot be decoded. A newer version may have written it, and skipping it would silently corrupt
+    /// the store.
     #[error("entry {index} of term {term} of the log cannot be read: {cause}")]
     Entry {
-        /// Its index.
         index: Index,
-        /// Its term.
         term: Term,
-        /// What is wrong with its payload.
         cause: String,
     },
-    /// Files that belong together do not fit each other, or one of them is gone.
+    /// Related files are inconsistent with each other, or one of them is missing.
     #[error("{}: {cause}", .path.display())]
     Unfit {
-        /// The directory or file.
         path: PathBuf,
-        /// What does not fit.
         cause: String,
     },
     /// Another process holds the lock on a file.
     #[error("{} is locked by another process", .path.display())]
     Locked {
-        /// The file.
         path: PathBuf,
     },
-    /// A file failed before, so that nobody knows what it holds; it is not written again.
+    /// An earlier operation on the file failed, so its contents are unknown and it must not be written again.
     #[error("{} failed earlier and is not written again", .path.display())]
     AfterFault {
-        /// The file or directory.
         path: PathBuf,
     },
-    /// The store's engine failed, or holds what it cannot lawfully hold.
+    /// The storage engine failed, or its contents are invalid.
     #[error("cannot {action} the store: {cause}")]
     Store {
-        /// What was tried, as a verb.
+        /// The operation, as a verb.
         action: &'static str,
-        /// What the engine said, or what is wrong.
         cause: String,
     },
-    /// A leader's heartbeat names entries as committed that this member told of and does not have.
+    /// The leader's heartbeat commits entries that this member acknowledged but no longer has.
     #[error(
         "{leader} has entries committed that this member acknowledged and does not have: its log was corrupted, truncated or \
          lost, or its directory is an older copy; remove the member and add it anew, with an empty directory"
     )]
     LogLost {
-        /// The leader.
         leader: MemberId,
     },
-    /// A part of the member ended although it is still needed.
+    /// A task of the member exited while it was still needed.
     #[error("{0} is gone")]
     Gone(&'static str),
-    /// The log holds a committed command that this version cannot carry out. Skipping it would be silent damage.
+    /// This version cannot apply a committed command. Skipping it would silently corrupt the store.
     #[error("a committed command is not built yet: {0}")]
     Unbuilt(&'static str),
 }
 
-/// What to do about damage.
+/// The operator hint for corruption.
 pub(crate) const DAMAGED: &str = "nothing was changed; if other members run, remove this one and add it anew with an empty directory, else restore a snapshot";
 
-/// What keeps a member from its files although nothing is wrong with them. Each is mended in a place of its own.
+/// An environmental problem that blocks access to intact files. Each has its own remedy.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum Obstacle {
-    /// The user of the process may not do this.
+    /// The process's user lacks permission.
     Permission,
-    /// The file system takes no writes.
+    /// The file system is read-only.
     ReadOnly,
-    /// The disk, or the user's share of it, is full.
+    /// The disk is full, or the user's disk quota is exceeded.
     NoRoom,
-    /// No file of this process may be as large.
+    /// The file size limit (`RLIMIT_FSIZE`) is exceeded.
     FileSize,
-    /// The process, or the machine, has too many files open.
+    /// The process or the system has too many open files.
     Descriptors,
-    /// The process gets no more memory, or address space.
+    /// The process is out of memory or address space.
     Memory,
 }
 
 impl Obstacle {
-    /// What is in the way, if it is one of these.
+    /// Classifies an I/O error. `None` if it is none of these.
     #[must_use]
     pub fn of(error: &io::Error) -> Option<Self> {
         use io::ErrorKind::{OutOfMemory, PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull};
@@ -126,7 +115,7 @@ impl Obstacle {
         }
     }
 
-    /// What to do about it.
+    /// The remedy, for the operator.
     #[must_use]
     pub const fn hint(self) -> &'static str {
         match self {
@@ -153,7 +142,7 @@ impl Obstacle {
 }
 
 impl Fault {
-    /// What an operator should do about it; empty where the text says it already.
+    /// The remedy, for the operator. Empty if the error message is sufficient.
     #[must_use]
     pub fn hint(&self) -> &'static str {
         match self {
@@ -173,12 +162,12 @@ impl Fault {
         }
     }
 
-    /// Makes the fault of an entry whose payload does not decode; to be used with `map_err`.
+    /// Returns a `map_err` adapter for an entry whose payload fails to decode.
     pub fn entry<E: fmt::Display>(index: Index, term: Term) -> impl Fn(E) -> Self {
         move |error| Self::Entry { index, term, cause: error.to_string() }
     }
 
-    /// Makes the fault of a failed call; to be used with `map_err`.
+    /// Returns a `map_err` adapter for a failed file operation.
     pub fn disk(op: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::Disk { path: path.to_owned(), op, source }
     }

@@ -1,4 +1,4 @@
-//! Facts and counters of a running member, written by the driver and read by anybody at any time.
+//! The state and counters of a running member. The driver writes them, and any task may read them at any time.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use crate::clock::Instant;
 use crate::wal::DiskSpace;
 
-/// Facts about the member that anybody may read at any time, each on its own.
+/// The member's current state. Each value is atomic, but several values do not form a consistent snapshot.
 #[derive(Debug, Default)]
 pub struct Gauges {
     term: AtomicU64,
@@ -27,32 +27,31 @@ pub struct Gauges {
     counted: DriverCounters,
 }
 
-/// What the driver counts, since start where nothing else is said.
+/// The driver's counters, since process start unless noted otherwise.
 #[derive(Debug, Default)]
 pub struct DriverCounters {
-    /// Leaders seen.
+    /// Leader changes seen.
     pub leader_changes: AtomicU64,
-    /// Proposals handed to Raft.
+    /// Proposals submitted to Raft.
     pub proposals: AtomicU64,
-    /// Heartbeats to a member that this leader sent later than two intervals after the one before.
+    /// Heartbeats that this leader sent more than two intervals after the previous one to the same follower.
     pub late_heartbeats: AtomicU64,
-    /// Answers to questions of readers that had been given up.
+    /// ReadIndex responses that arrived after their request had timed out.
     pub slow_reads: AtomicU64,
-    /// Stores of a leader that are being taken over now.
+    /// A gauge: snapshots that are being installed now.
     pub installing: AtomicU64,
 }
 
-/// Counts one more.
 pub(crate) fn count(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
-/// Leadership of this member.
+/// This member's leadership state.
 #[derive(Debug, Default)]
 struct Leading {
-    /// The term in which it leads; zero if it does not.
+    /// The term in which it is the leader, or zero if it is not.
     term: AtomicU64,
-    /// When it was elected last.
+    /// When it was last elected.
     since: Mutex<Option<Instant>>,
     changed: Notify,
 }
@@ -74,31 +73,32 @@ impl Gauges {
     pub fn leader(&self) -> Option<MemberId> {
         Some(MemberId(self.leader.load(Ordering::Relaxed))).filter(|id| id.0 != 0)
     }
-    /// Whether this member leads.
+    /// Whether this member is the leader.
     pub fn leads(&self) -> bool {
         self.leading().is_some()
     }
-    /// The term in which this member leads.
+    /// The current term, if this member is the leader.
     pub fn leading(&self) -> Option<Term> {
         Some(Term(self.leading.term.load(Ordering::Acquire))).filter(|term| term.0 != 0)
     }
-    /// Waits until [`Self::leading`] changes, or did since somebody waited last. One may wait.
+    /// Waits until [`Self::leading`] changes. Returns immediately if it has changed since the last call. Supports only
+    /// one waiter.
     pub(crate) async fn leading_changed(&self) {
         self.leading.changed.notified().await;
     }
-    /// When this member was elected last.
+    /// When this member was last elected.
     pub fn elected_at(&self) -> Option<Instant> {
         *self.leading.since.lock().unwrap_or_else(PoisonError::into_inner)
     }
-    /// Whom the member has voted for in the current term.
+    /// The member that this one voted for in the current term.
     pub fn vote(&self) -> Option<MemberId> {
         Some(MemberId(self.vote.load(Ordering::Relaxed))).filter(|id| id.0 != 0)
     }
-    /// What the member is in Raft, in etcd's words.
+    /// The member's Raft role, as etcd names it.
     pub fn state(&self) -> &'static str {
         STATES[usize::from(self.state.load(Ordering::Relaxed))].1
     }
-    /// The newest entry of the log.
+    /// The index of the last entry in the Raft log.
     pub fn last(&self) -> Index {
         Index(self.last.load(Ordering::Relaxed))
     }
@@ -126,7 +126,6 @@ impl Gauges {
     pub fn waits_for_space(&self) -> bool {
         self.is_stalled.load(Ordering::Relaxed)
     }
-    /// What is counted.
     pub const fn counted(&self) -> &DriverCounters {
         &self.counted
     }
@@ -149,7 +148,7 @@ impl Gauges {
         self.last.store(raft.last().index.0, Ordering::Relaxed);
         self.committed.store(raft.commit().0, Ordering::Relaxed);
     }
-    /// As if it had been elected.
+    /// Simulates winning an election.
     #[cfg(test)]
     pub(crate) fn elect(&self, term: Term) {
         self.leading.term.store(term.0, Ordering::Release);

@@ -1,6 +1,7 @@
-//! What callers say to the driver, and what they get back.
+//! Requests to the driver, and their responses.
 //!
-//! A [`DriverHandle`] is a cheap clone in every service. Whether a full queue is an answer or a wait depends on who asks: [`WhenFull`].
+//! Every service holds a cheap clone of [`DriverHandle`]. Each caller chooses with [`WhenFull`] whether a full queue
+//! rejects its request or makes it wait.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,126 +18,119 @@ use crate::gauges::Gauges;
 use crate::memory::{Consumer, MemoryBudget};
 use crate::store::compaction::Pin;
 
-/// A request to the driver, with the way back to its caller.
+/// A request to the driver, with its response channel.
 #[derive(Debug)]
 pub enum Request {
-    /// Put `payload` into the log; answer when it has been applied here.
+    /// Propose `payload`, and respond once it is applied locally.
     Propose {
-        /// The id in the payload's own header.
+        /// The request ID in the payload's header.
         ticket: Ticket,
-        /// Who it is for.
         kind: EntryKind,
-        /// An encoded internal request, or membership change.
+        /// An encoded internal request or membership change.
         payload: Bytes,
-        /// Only if this member leads in this very term, and never forwarded.
+        /// If set, propose only if this member is the leader in this term, and never forward.
         only_in: Option<Term>,
-        /// Counts a large payload while it is queued, which may be longer than its caller waits.
+        /// Accounts for a large payload while it is queued, which may outlast its caller.
         queued: Option<OwnedSemaphorePermit>,
-        /// The way back.
         answer: oneshot::Sender<Result<Applied, ProposeError>>,
     },
-    /// Commit what is applied to the store at once, and tell when it is durable there.
+    /// Commit all applied changes to the store now, and respond once they are durable.
     Flush {
-        /// The way back.
         answer: oneshot::Sender<()>,
     },
-    /// Make this member the leader, if it can be done. What came of it shows in the gauges.
+    /// Try to transfer leadership to a member. The outcome is visible in the gauges.
     Transfer {
-        /// The member.
+        /// The transferee.
         to: MemberId,
     },
-    /// Wait for a leader less long, this once, unless there is one.
+    /// Shorten the current election timeout, unless there is a leader.
     AdvanceElection {
-        /// By how many ticks.
         ticks: u32,
     },
-    /// Tell how much of the log a member has, as its leader sees it.
+    /// Report a member's replication progress, as the leader sees it.
     Progress {
-        /// The member.
         of: MemberId,
-        /// The way back; `None` if this member does not lead.
+        /// Receives `None` if this member is not the leader.
         answer: oneshot::Sender<Option<Progress>>,
     },
-    /// Tell when everything that was committed at this moment is applied here (Raft thesis, section 6.4).
+    /// Respond once everything that is committed now has been applied locally (ReadIndex, Raft thesis section 6.4).
     Read {
-        /// The way back.
         answer: oneshot::Sender<Result<ReadTimes, ProposeError>>,
     },
 }
 
-/// How far a member's log has come.
+/// A member's replication progress.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Progress {
-    /// What the leader has on its disk.
+    /// The last index that is durable on the leader.
     pub own: Index,
-    /// What the member is known to have; `None` if it is no member.
+    /// The member's match index. `None` if it is not in the configuration.
     pub matched: Option<Index>,
 }
 
-/// What an applied command came to.
+/// The result of applying a command.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Applied {
-    /// The reply, or why every member refused it alike.
+    /// The reply, or a deterministic rejection that all members agree on.
     pub reply: Result<Reply, Rejected>,
     /// The store's revision after the command.
     pub revision: i64,
-    /// The place of the command's entry.
+    /// The index of the command's entry.
     pub index: Index,
     /// The term of the command's entry.
     pub term: Term,
-    /// Keeps the rows that the reply names, if it names any.
+    /// Protects the rows that the reply refers to, if any, from compaction.
     pub pin: Option<Pin>,
-    /// How it came along, if it was proposed here.
+    /// The timestamps of its phases, if it was proposed on this member.
     pub times: Option<ProposalTimes>,
 }
 
-/// When a proposal had which part of its way behind it. Parts that go on side by side may end in another order.
+/// When a proposal completed each phase. Concurrent phases may complete in a different order.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct ProposalTimes {
-    /// The driver took it from its queue.
+    /// The driver dequeued it.
     pub taken: Instant,
-    /// It was in this member's log: at a follower, back from the leader.
+    /// It was appended to this member's log. On a follower, that is after the round trip to the leader.
     pub appended: Instant,
-    /// It was on this member's disk.
+    /// It was durable in this member's WAL.
     pub synced: Instant,
-    /// A majority had it.
+    /// A quorum had it.
     pub committed: Instant,
-    /// The store had room for its rows.
+    /// The store's overlay had capacity for its rows.
     pub admitted: Instant,
-    /// It was applied.
     pub applied: Instant,
 }
 
-/// The same of a linearizable read.
+/// When a linearizable read completed each phase.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct ReadTimes {
-    /// The driver took it from its queue.
+    /// The driver dequeued it.
     pub taken: Instant,
-    /// The leader had told where to read.
+    /// The leader confirmed the read index.
     pub confirmed: Instant,
 }
 
-/// Why there is no answer from the log.
+/// Why a proposal or linearizable read failed.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum ProposeError {
-    /// The queue is full, or too much is committed and not applied.
+    /// The queue is full, or too many committed entries are unapplied.
     TooManyRequests,
-    /// The disk has no room for more of the log or the store.
+    /// The disk has no space for the WAL or the store to grow.
     NoSpace,
-    /// Raft refused.
+    /// Raft rejected the request.
     Refused(Refusal),
-    /// The leader changed under a read.
+    /// The leader changed during a read.
     LeaderChanged,
     /// The member is stopping.
     Stopped,
 }
 
-/// What becomes of a request that finds the driver's queue full.
+/// How to handle a request when the driver's queue is full.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum WhenFull {
-    /// It gets [`ProposeError::TooManyRequests`].
+    /// Fail with [`ProposeError::TooManyRequests`].
     Refuse,
-    /// It gets the next free place, before all that would be refused.
+    /// Wait for the next free slot, ahead of any request that would be rejected.
     Wait,
 }
 
@@ -148,7 +142,7 @@ fn queued_units_max(memory: &MemoryBudget) -> u32 {
     u32::try_from(memory.limit(Consumer::Requests) / 2 / QUEUED_UNIT_BYTES).unwrap_or(u32::MAX).max(1)
 }
 
-/// The services' end of the driver's queue.
+/// Submits proposals, ReadIndex requests and other requests to the driver.
 #[derive(Clone, Debug)]
 pub struct DriverHandle {
     asks: mpsc::Sender<Request>,
@@ -158,7 +152,7 @@ pub struct DriverHandle {
     memory: MemoryBudget,
     /// One permit for each [`QUEUED_UNIT_BYTES`] of payloads that may wait in `asks`.
     queued: Arc<Semaphore>,
-    /// Has no permits, and is closed at a shutdown. A `watch` channel would wake its waiters in a random order.
+    /// Has no permits, and is closed on shutdown. A `watch` channel would wake its waiters in random order.
     shutdown: Arc<Semaphore>,
 }
 
@@ -180,28 +174,28 @@ impl DriverHandle {
         &self.memory
     }
 
-    /// A fresh request id.
+    /// Returns a new request ID.
     #[must_use]
     pub fn ticket(&self) -> Ticket {
         self.tickets.next()
     }
 
-    /// What is known of the member.
+    /// The member's current state and counters.
     #[must_use]
     pub fn gauges(&self) -> &Gauges {
         &self.gauges
     }
 
-    /// The same, to be kept.
+    /// A shared reference to the gauges that can outlive this handle.
     #[must_use]
     pub fn shared_gauges(&self) -> Arc<Gauges> {
         Arc::clone(&self.gauges)
     }
 
-    /// Proposes `payload`, whose header carries `ticket`, and waits until it has been applied here.
+    /// Proposes `payload`, whose header carries `ticket`, and waits until it is applied locally.
     ///
     /// # Errors
-    /// [`ProposeError`]; the request may still be carried out later, except after `TooManyRequests` and `NoSpace`.
+    /// [`ProposeError`]. The request may still be applied later, except after `TooManyRequests` and `NoSpace`.
     pub async fn propose(&self, ticket: Ticket, payload: Bytes, when_full: WhenFull) -> Result<Applied, ProposeError> {
         let (answer, answered) = oneshot::channel();
         let queued = match u32::try_from(payload.len() / QUEUED_UNIT_BYTES).unwrap_or(u32::MAX) {
@@ -219,10 +213,10 @@ impl DriverHandle {
         answered.await.unwrap_or(Err(ProposeError::Stopped))
     }
 
-    /// Proposes a membership change, whose id is `ticket`, and waits until it has been applied here.
+    /// Proposes a membership change with the ID `ticket`, and waits until it is applied locally.
     ///
     /// # Errors
-    /// [`ProposeError`]; the change may still be carried out later.
+    /// [`ProposeError`]. The change may still be applied later.
     pub async fn propose_change(&self, ticket: Ticket, payload: Bytes) -> Result<Applied, ProposeError> {
         let (answer, answered) = oneshot::channel();
         let change =
@@ -231,7 +225,7 @@ impl DriverHandle {
         answered.await.unwrap_or(Err(ProposeError::Stopped))
     }
 
-    /// How much of the log a member has; `None` if this member does not lead.
+    /// A member's replication progress. `None` if this member is not the leader.
     ///
     /// # Errors
     /// [`ProposeError`].
@@ -241,7 +235,7 @@ impl DriverHandle {
         answered.await.map_err(|_| ProposeError::Stopped)
     }
 
-    /// Asks for another leader.
+    /// Requests a leadership transfer.
     ///
     /// # Errors
     /// [`ProposeError`].
@@ -249,7 +243,7 @@ impl DriverHandle {
         self.ask(Request::Transfer { to }, WhenFull::Wait).await
     }
 
-    /// Takes so many ticks off the wait for a leader that is under way, if there is none.
+    /// Shortens the current election timeout by `ticks`, unless there is a leader.
     ///
     /// # Errors
     /// [`ProposeError`].
@@ -257,7 +251,7 @@ impl DriverHandle {
         self.ask(Request::AdvanceElection { ticks }, WhenFull::Wait).await
     }
 
-    /// Waits until the store here has everything that was committed when this was called.
+    /// Waits until the local store has applied everything that was committed at the time of the call.
     ///
     /// # Errors
     /// [`ProposeError`].
@@ -277,12 +271,12 @@ impl DriverHandle {
         answered.await.map_err(|_| ProposeError::Stopped)
     }
 
-    /// Tells long-lived requests to end. The driver still serves the others.
+    /// Signals long-lived requests to end. The driver still serves other requests.
     pub fn begin_shutdown(&self) {
         self.shutdown.close();
     }
 
-    /// Waits until [`Self::begin_shutdown`] is called or the driver is gone.
+    /// Waits until [`Self::begin_shutdown`] is called or the driver exits.
     pub async fn shutting_down(&self) {
         tokio::select! {
             biased;
@@ -291,12 +285,12 @@ impl DriverHandle {
         }
     }
 
-    /// Waits until the driver is gone.
+    /// Waits until the driver exits.
     pub async fn stopped(&self) {
         self.asks.closed().await;
     }
 
-    /// As [`Self::propose`], past everything that waits; for leases alone. Waits for room.
+    /// Like [`Self::propose`], but uses the urgent queue and waits if that is full. Only for leases.
     ///
     /// # Errors
     /// [`ProposeError`].
@@ -312,7 +306,7 @@ impl DriverHandle {
         answered.await.unwrap_or(Err(ProposeError::Stopped))
     }
 
-    /// As [`Self::read_barrier`], past everything that waits; for leases alone. Waits for room.
+    /// Like [`Self::read_barrier`], but uses the urgent queue and waits if that is full. Only for leases.
     ///
     /// # Errors
     /// [`ProposeError`].
@@ -322,18 +316,19 @@ impl DriverHandle {
         answered.await.unwrap_or(Err(ProposeError::Stopped))
     }
 
-    /// Hands in a request past everything that waits, for one who looks for the answer later. Says whether there was room.
+    /// Sends a request to the urgent queue without waiting. Returns whether it was queued. The caller polls for the
+    /// response.
     pub(crate) fn try_urgently(&self, ask: Request) -> bool {
         self.urgent.try_send(ask).is_ok()
     }
 
-    /// Whether the driver is gone.
+    /// Whether the driver has exited.
     #[must_use]
     pub fn is_closed(&self) -> bool {
         self.asks.is_closed()
     }
 
-    /// Waits until the driver is gone.
+    /// Waits until the driver exits.
     pub(crate) async fn closed(&self) {
         self.asks.closed().await;
     }
@@ -343,14 +338,14 @@ impl DriverHandle {
             Ok(()) => Ok(()),
             Err(TrySendError::Closed(_)) => Err(ProposeError::Stopped),
             Err(TrySendError::Full(_)) if when_full == WhenFull::Refuse => Err(ProposeError::TooManyRequests),
-            // Boxed, so that what is rare does not make the future of every request larger.
+            // Boxed, so that this rare case does not enlarge every request's future.
             Err(TrySendError::Full(ask)) => Box::pin(self.asks.send(ask)).await.map_err(|_| ProposeError::Stopped),
         }
     }
 }
 
-/// etcd's request ids: two bytes of the member's id, then a counter that starts at the wall clock, so that ids of one member
-/// do not repeat across restarts.
+/// Generates request IDs as etcd does: two bytes of the member ID, then a counter seeded from the wall clock, so that a
+/// member's IDs do not repeat across restarts.
 #[derive(Debug)]
 pub struct RequestIds {
     prefix: u64,
@@ -361,20 +356,19 @@ const COUNTER_BITS: u32 = 48;
 const COUNTER_MASK: u64 = (1 << COUNTER_BITS) - 1;
 
 impl RequestIds {
-    /// Ids for `member`, seeded by the milliseconds of the wall clock at start.
+    /// Creates a generator for `member`, seeded with the wall-clock time at startup.
     #[must_use]
     pub fn new(member: MemberId, wall_millis: u64) -> Self {
         let seed = (wall_millis & ((1 << 40) - 1)) << 8;
         Self { prefix: (member.0 & 0xffff) << COUNTER_BITS, counter: AtomicU64::new(seed) }
     }
 
-    /// Whether an id is one of these.
+    /// Whether the ID has this member's prefix.
     #[cfg(mutants)]
     pub(crate) const fn is_own(&self, ticket: Ticket) -> bool {
         ticket.0 & !COUNTER_MASK == self.prefix
     }
 
-    /// The next id.
     pub fn next(&self) -> Ticket {
         let count = self.counter.fetch_add(1, Ordering::Relaxed) + 1;
         Ticket(self.prefix | (count & COUNTER_MASK))

@@ -1,11 +1,21 @@
-//! The world around the engine: files, the write-ahead log, snapshot files, and the parts that drive the engine.
+//! The I/O layer around the core: files, the WAL, snapshots, the store, and the tasks that drive Raft and apply.
 //!
-//! The invariant of this crate: it decides nothing. What to write, send or answer is decided in `detcd-core`; here it is carried
-//! out, in the order it was asked for, and an effect that failed stops the member instead of being tried again.
+//! Invariant: this crate makes no decisions. `detcd-core` decides what to write, send or respond. This crate executes
+//! those effects in order, and a failed effect stops the member instead of being retried.
 //!
-//! Reading order: [`disk`] (what a disk can do, and what it may lose), [`fault`] (how a machine fails), [`wal`] (the log), [`snap`],
-//! [`store`] (the tables), [`codec`] (bytes to the engine's values), [`workers::apply`], [`workers::commit`], [`workers::defragment`], [`copier`], [`workers::compact`], [`driver`] (the owner of the
-//! engine), [`workers::leases`], [`peer`] (other members), [`boot`], [`stats`] (what is counted).
+//! Suggested reading order:
+//!
+//! - [`disk`]: the file system abstraction and its durability contract
+//! - [`fault`]: fatal local errors
+//! - [`wal`] and [`snap`]: the write-ahead log and `.snap` files
+//! - [`store`]: the key-value store
+//! - [`codec`]: conversion between bytes and the core's types
+//! - [`workers::apply`], [`workers::commit`], [`workers::defragment`], [`copier`], [`workers::compact`]: the workers
+//! - [`driver`]: the task that owns Raft
+//! - [`workers::leases`]: lease expiry
+//! - [`peer`]: the peer protocol
+//! - [`boot`]: startup
+//! - [`stats`]: counters and histograms
 
 pub mod bbolt;
 pub mod boot;

@@ -1,91 +1,98 @@
-//! Every bound of the member's machinery, and how they relate. Full always has a defined answer, named beside each.
+//! The member's queue sizes and work limits, and their relationships. Each states what happens when it is reached.
 //!
 //! Limits in bytes that scale with the machine are shares of the [memory budget](crate::memory).
 
-/// Requests waiting to reach the driver. Full: those of a busy connection get `too many requests`, others wait.
+/// Requests queued for the driver. When full, requests of a busy connection get `too many requests` and others wait.
 pub const ASKS_MAX: usize = 4096;
-/// Open streams from which on a connection is busy. So no more requests of one connection wait for room in a queue.
+/// A connection with this many open streams is busy. This limits how many of its requests can wait for a full queue.
 pub const BUSY_CONNECTION_STREAMS: usize = 16;
-/// Requests the driver takes up before it hands on what they caused.
+/// Requests that the driver processes before it executes their effects.
 pub const ASKS_PER_TURN: usize = 1024;
-/// Requests of the lessor and of renewals, which must not wait behind a flood of others. Full: the lessor tries again, a renewal waits.
+/// Lessor requests and lease renewals, which must not wait behind other requests. When full, the lessor retries and
+/// renewals wait.
 pub const URGENT_ASKS_MAX: usize = 1024;
-/// Committed entries not yet applied, beyond which even those are refused (etcd's own limit for them).
+/// Unapplied committed entries above which even urgent requests are rejected, as in etcd.
 pub const UNAPPLIED_URGENT_MAX: u64 = 10_000;
-/// Questions to the leader, or to its quorum, that are open at once on behalf of readers, as in etcd. Full: reads gather for the next.
+/// ReadIndex requests in flight, as in etcd. At the limit, reads are batched for the next request.
 pub const READ_QUESTIONS_MAX: usize = 1;
-/// Reads that gather for the next question. Beyond it: `too many requests`.
+/// Reads batched for the next ReadIndex request. Further reads get `too many requests`.
 pub const READS_GATHERED_MAX: usize = 65_536;
-/// Revocations and checkpoints of the lessor that have no answer yet. Beyond it: it asks for no more.
+/// Lease revocations and checkpoints in flight. At the limit, the lessor proposes no more.
 pub const KEEPER_ASKS_MAX: usize = 512;
-/// Checkpoints, of up to a thousand leases each, that a leader writes before it ends. Beyond it: the other leases have all of their time again.
+/// Checkpoints, of up to 1000 leases each, that a leader writes before it shuts down. Any remaining leases get their
+/// full TTL again.
 pub const LAST_CHECKPOINTS_MAX: usize = 100;
-/// Completions (of the log writer and the committer) waiting. Full: their sender waits.
+/// Queued completions from the WAL writer or the committer. When full, the sender waits.
 pub const COMPLETIONS_MAX: usize = 64;
-/// Batches on their way to the log writer. Full: the driver takes up no new proposals until one is taken.
+/// Batches queued for the WAL writer. When full, the driver accepts no new proposals.
 pub const LOG_BATCHES_MAX: usize = 4;
-/// Commit indexes that wait for a write to go with. Full: they go alone.
+/// Commit index updates that wait to piggyback on a synced write. At the limit, they are written on their own.
 pub const LAZY_WRITES_MAX: usize = 64;
-/// Committed entries not yet applied. Beyond it: `too many requests` (etcd's own limit).
+/// Unapplied committed entries above which requests get `too many requests`, as in etcd.
 pub const UNAPPLIED_MAX: u64 = 5_000;
-/// Commands applied between two looks at timers and messages.
+/// Commands applied between two polls of timers and messages.
 pub const APPLY_COMMANDS_PER_TURN: usize = 512;
-/// Keys that one command may touch between two looks at timers and messages.
+/// Keys that one command may touch between two polls of timers and messages.
 pub const APPLY_KEYS_PER_TURN: usize = 4_096;
-/// Bytes of row data applied and not yet durable. Beyond it: apply waits for the committer.
+/// Bytes of row data that are applied but not yet durable. At the limit, apply waits for the committer.
 pub const OVERLAY_BYTES_MAX: usize = 64 << 20;
-/// Changes applied and not yet durable. Beyond it: apply waits for the committer.
+/// Changes that are applied but not yet durable. At the limit, apply waits for the committer.
 pub const OVERLAY_OPERATIONS_MAX: usize = 100_000;
-/// Entries kept in memory behind the applied index for slow members, if nothing else is asked for (etcd's catch-up entries).
+/// The default number of applied entries kept in memory for slow followers (etcd's catch-up entries).
 pub const CATCH_UP_ENTRIES: u64 = 5_000;
-/// Entries kept while a member is being sent the store. Beyond it: the oldest go, and the member may need another store.
+/// Entries retained while a follower is sent a snapshot. Older ones are trimmed, and the follower may need another
+/// snapshot.
 pub const SHIPPING_ENTRIES_MAX: u64 = 500_000;
-/// Entries beyond those kept that gather until the engine forgets them, however many are kept.
+/// The most surplus entries that accumulate before a trim, regardless of how many are retained.
 pub const TRIM_ENTRIES_MOST: u64 = CATCH_UP_ENTRIES;
-/// Entries that are forgotten after one batch was applied, which has far fewer. Beyond it: the others go after the next batches.
+/// Entries trimmed after one apply batch, which is much smaller. The rest are trimmed after later batches.
 pub const TRIM_STEP_MAX: u64 = 2 * TRIM_ENTRIES_MOST;
-/// Simple tokens that are known. Beyond it: the half goes that was not used for longest, and its clients ask for new ones.
+/// Simple tokens in memory. At the limit, the least recently used half is evicted, and their clients reauthenticate.
 pub const TOKENS_MAX: usize = 1 << 19;
-/// Passwords that wait to be hashed or compared. Beyond it: `too many requests`.
+/// Passwords queued for hashing or comparison. Further requests get `too many requests`.
 pub const PASSWORDS_WAITING_MAX: usize = 4_096;
-/// Passwords of which is remembered whether they were right. Beyond it those go that nobody has used since.
+/// Cached results of password checks. At the limit, entries that were not used recently are evicted.
 pub const PASSWORD_VERDICTS_MAX: usize = 8_192;
-/// Keys that a read looks at between two yields to others.
+/// Keys that a read scans between two yields.
 pub const READ_KEYS_PER_TURN: usize = 1_000;
-/// Bytes of the newest revisions that are kept for watchers. Beyond it the oldest go; who still needs them reads the store.
+/// Bytes of recent revisions cached for watchers. The oldest are evicted, and watchers that need them read the store.
 pub const WATCH_RECENT_BYTES_MAX: usize = 32 << 20;
-/// Revisions that watchers are offered between two looks at their requests.
+/// Revisions delivered to watchers between two polls of watch requests.
 pub const WATCH_REVISIONS_PER_TURN: usize = 256;
-/// Offers of a revision to a watcher after which the fan-out lets others have their turn. A revision is never cut.
+/// Deliveries of one revision to one watcher after which the fan-out yields. A revision is never split.
 pub const WATCH_OFFERS_PER_TURN: usize = 2_048;
-/// Requests of watch streams on their way. Full: streams wait before they take another one.
+/// Queued requests from watch streams. When full, streams wait before reading another request.
 pub const WATCH_ASKS_MAX: usize = 1024;
-/// Requests of one watch stream whose answers its client has not taken. Full: the stream takes no more requests.
+/// Requests of one watch stream whose responses its client has not read. At the limit, the stream reads no more
+/// requests.
 pub const WATCH_CONTROLS_MAX: usize = 16;
-/// Bytes of changes waiting for the client of one watch stream. Beyond it its watchers lag. A single message may be larger.
+/// Bytes of events buffered for one watch stream. At the limit, its watchers become unsynced. A single message may be
+/// larger.
 pub const WATCH_STREAM_BYTES_MAX: usize = 4 << 20;
-/// Messages waiting for the client of one watch stream. Beyond it its watchers lag.
+/// Messages buffered for one watch stream. At the limit, its watchers become unsynced.
 pub const WATCH_STREAM_MESSAGES_MAX: usize = 1024;
-/// Rows that laggards are given at once (etcd's batch of revisions). A revision is never cut.
+/// Rows per catch-up chunk for unsynced watchers (etcd's batch of revisions). A revision is never split.
 pub const WATCH_CHUNK_ROWS: usize = 1_000;
-/// Bytes that laggards are given at once. A revision is never cut.
+/// Bytes per catch-up chunk for unsynced watchers. A revision is never split.
 pub const WATCH_CHUNK_BYTES: usize = 16 << 20;
-/// The same while the memory budget has no space for that, and what one step reads.
+/// Bytes that one catch-up step reads. Also the chunk size while the memory budget is too tight for a full chunk.
 pub const WATCH_STEP_BYTES: usize = 1 << 20;
-/// Calls under way that ask for a lock, and as many that ask to lead an election: most of them wait. Beyond it: `too many requests`.
+/// Concurrent Lock calls, and separately Campaign calls. Most of them are waiting. Further calls get `too many
+/// requests`.
 pub const OWNERSHIP_CALLS_MAX: usize = 16_384;
-/// Copies of the store that exist at once. Beyond it: who wants one waits until another was taken away.
+/// Store copies that exist at once. At the limit, a new request waits until one is released.
 pub const COPIES_MAX: usize = 8;
-/// Requests of those who take copies away. Full: they wait. As many may wait for a copy to be made; beyond it: `too many requests`.
+/// Requests queued for the copier. When full, senders wait. As many may wait for a copy to be created; further ones get
+/// `too many requests`.
 pub const COPY_ASKS_MAX: usize = 64;
-/// Requests to defragment that wait while one is carried out. Full: they wait.
+/// Defragment requests queued behind a running one. When full, senders wait.
 pub const DEFRAGMENT_ASKS_MAX: usize = 16;
 
-/// Members that wait for a copy of the store. Full: they are told later.
+/// Followers queued for a snapshot. When full, the request fails and Raft retries later.
 pub const SHIPMENTS_MAX: usize = 16;
-/// Jobs that wait for the installer; at most one of them is a store to make ready. Full: its sender tries again.
+/// Jobs queued for the installer, of which at most one stages a snapshot. When full, the snapshot's sender retries.
 pub const INSTALLS_MAX: usize = 4;
-/// Messages of other members that are taken in between two looks at everything else.
+/// Peer messages that the driver processes before it polls its other inputs.
 pub const ARRIVALS_PER_TURN: usize = 512;
 
 const _: () = {

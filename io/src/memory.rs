@@ -1,6 +1,6 @@
 //! The member's memory budget at run time: what each consumer holds, and admission against its share.
 //!
-//! A [`Charge`] lives as long as the memory that it stands for. The shares are [`detcd_core::memory::Shares`].
+//! A [`Charge`] lives as long as the memory that it accounts for. The shares are [`detcd_core::memory::Shares`].
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
@@ -28,13 +28,13 @@ struct Account {
 /// How much of a share a charge may fill.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Priority {
-    /// All of it.
+    /// The whole share.
     High,
     /// Seven eighths, so that large or slow clients never block small requests.
     Low,
 }
 
-/// Bytes that one owner holds of a consumer's share. Dropping it releases them.
+/// Bytes charged to a consumer's share by one owner. Dropping it releases them.
 #[derive(Debug)]
 pub struct Charge {
     account: Arc<Account>,
@@ -48,7 +48,7 @@ impl Default for MemoryBudget {
 }
 
 impl MemoryBudget {
-    /// A budget of which nothing is used.
+    /// Creates an unused budget.
     #[must_use]
     pub fn new(shares: Shares) -> Self {
         let account = |consumer| Arc::new(Account { limit: shares.get(consumer), ..Account::default() });
@@ -71,7 +71,7 @@ impl MemoryBudget {
         self.account(consumer).used.load(Relaxed)
     }
 
-    /// The most bytes that the consumer has held since the start.
+    /// The consumer's peak usage in bytes since process start.
     #[must_use]
     pub fn peak(&self, consumer: Consumer) -> usize {
         self.account(consumer).peak.load(Relaxed)
@@ -89,7 +89,7 @@ impl MemoryBudget {
         self.account(consumer).refusals.load(Relaxed)
     }
 
-    /// Counts such a refusal.
+    /// Counts a request that was refused because the consumer's share was exhausted.
     pub fn count_refusal(&self, consumer: Consumer) {
         self.account(consumer).refusals.fetch_add(1, Relaxed);
     }
@@ -107,7 +107,8 @@ impl MemoryBudget {
         Charge { account: Arc::clone(self.account(consumer)), bytes: 0 }
     }
 
-    /// Charges `bytes` if they fit now. More than the share is charged as the whole share, so it fits when it is alone.
+    /// Charges `bytes` if they fit now. A request larger than the share is capped at the share, so it fits when nothing
+    /// else is charged.
     #[must_use]
     pub fn try_charge(&self, consumer: Consumer, bytes: usize) -> Option<Charge> {
         let mut charge = self.open(consumer);
@@ -124,14 +125,14 @@ impl MemoryBudget {
 
 impl Account {
     fn note_peak(&self, used: usize) {
-        // The load spares the common case a write to a shared cache line.
+        // The load avoids writing to a shared cache line in the common case.
         if self.peak.load(Relaxed) < used {
             self.peak.fetch_max(used, Relaxed);
         }
     }
 }
 
-/// Counts a waiting task, also if it is cancelled.
+/// Decrements the waiter count on drop, including when the task is cancelled.
 struct Waiter<'a>(&'a Account);
 
 impl Drop for Waiter<'_> {
@@ -141,7 +142,7 @@ impl Drop for Waiter<'_> {
 }
 
 impl Charge {
-    /// The bytes that it holds.
+    /// The number of bytes charged.
     #[must_use]
     pub const fn bytes(&self) -> usize {
         self.bytes
@@ -167,7 +168,7 @@ impl Charge {
         true
     }
 
-    /// Adds `bytes`, and waits until they fit. The caller sets the timeout.
+    /// Adds `bytes`, waiting until they fit. The caller sets the timeout.
     pub async fn grow(&mut self, bytes: usize, priority: Priority) {
         if self.try_grow(bytes, priority) {
             return;

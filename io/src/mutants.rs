@@ -1,128 +1,131 @@
-//! Known bugs of this crate's parts and of the services, for builds that prove the simulator's oracles can fail (`--cfg mutants`). A normal build has neither this list nor anything of
-//! the places that ask for it.
+//! Injected bugs (mutants) for this crate and the services. Builds with `--cfg mutants` use them to prove that the
+//! simulator's oracles can fail. A normal build contains neither this list nor the injection sites.
 //!
-//! A place is one short call, `mutated!(Name)`, or one line of its own under `#[cfg(mutants)]`. As in [`detcd_core::mutants`], one bug is planted at a time, for all that runs on a thread.
+//! An injection site is a `mutated!(Name)` call, or a single line under `#[cfg(mutants)]`. As in
+//! [`detcd_core::mutants`], one mutant is active at a time, per thread.
 
 #[cfg(mutants)]
 use std::cell::Cell;
 
-/// A bug, and where it is.
+/// An injected bug.
 #[cfg(mutants)]
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum Mutant {
-    /// The log writer reports writes before their sync (etcd issue 14370 in spirit).
+    /// The WAL writer reports writes before their fsync (similar to etcd issue 14370).
     ReportBeforeSync,
-    /// The error of a sync is passed over.
+    /// An fsync error is ignored.
     SyncErrorIgnored,
-    /// A failed sync is tried again, on pages that the system calls clean.
+    /// A failed fsync is retried, although the kernel has marked the pages clean.
     SyncErrorRetried,
-    /// The directory is not synced when a new log file gets its name.
+    /// The directory is not synced after a new WAL segment is renamed.
     CutWithoutDirSync,
     /// WAL records are written without allocating their space first.
     WalWriteNotAllocated,
-    /// A log that was found is relied on without syncing its names.
+    /// An existing WAL is used without syncing its directory entries first.
     NamesNotSettled,
-    /// A record at the log's end is taken although its checksum is wrong.
+    /// A record at the end of the WAL is accepted despite a checksum mismatch.
     TornTailAccepted,
-    /// A log of an only voter is cut and wiped where it looks torn, however far its store has gone.
+    /// A sole voter's WAL is truncated and zeroed where it looks torn, regardless of the store's applied index.
     RottenEndCut,
-    /// What a frame head says is not looked at twice.
+    /// WAL frame headers are not validated.
     HeadsUnchecked,
     /// Hard states are not written.
     HardStateNotWritten,
-    /// A log snapshot is marked at what is applied instead of at what is durable, and files are released behind it.
+    /// A snapshot record is written at the applied index instead of the durable one, and segments before it are
+    /// released.
     MarkBeforeStoreDurable,
     /// The applied index is committed ahead of the rows (etcd issue 13766).
     IndexBeforeRows,
     /// The rows are committed ahead of the applied index (etcd issue 14685).
     RowsBeforeIndex,
-    /// A batch leaves the overlay when it is handed to the committer.
+    /// A batch is dropped from the overlay as soon as it is sent to the committer.
     OverlayDroppedAtSeal,
-    /// The directory of the store is not synced after its files were made.
+    /// The store's directory is not synced after its files are created.
     StoreNameNotSynced,
-    /// A sweep goes one revision too far.
+    /// A compaction sweep removes one revision too many.
     SweepOneTooFar,
-    /// The decision to compact is not stored.
+    /// The scheduled compaction revision is not stored.
     CompactionNotStored,
-    /// What is committed while the store is copied is not carried over.
+    /// Batches committed while the store is being copied are missing from the copy.
     CopyMissesBatches,
     /// Rows that a compaction removes while the store is copied stay in the copy.
     CopyKeepsTheDead,
-    /// A snapshot reads the store as it is at each step, not as it was at the first.
+    /// A snapshot reads the current store at each step, instead of one consistent view.
     CopyOfAMovingStore,
-    /// The decision to compact is forgotten at a restart.
+    /// The scheduled compaction is lost on restart.
     CompactionForgotten,
-    /// A sweep that a crash cut short takes its hash over what is left.
+    /// A sweep that a crash interrupted hashes only the remaining rows.
     HashAtRestart,
-    /// A hash of the keys and its revision are read at two moments (etcd 3.7.2, Hash).
+    /// A key hash and its revision are read at different times (etcd 3.7.2, Hash).
     HashAndRevisionApart,
     /// Raised alarms are not stored.
     AlarmNotStored,
-    /// The previous value of a change is the one before it.
+    /// An event's previous value is one version too old.
     PrevOneTooOld,
-    /// Transactions are not held against the quota.
+    /// Transactions are not checked against the quota.
     QuotaForgetsTxn,
-    /// What reaches the quota exactly still passes.
+    /// A request that reaches the quota exactly is still accepted.
     QuotaReached,
-    /// A compaction by age takes the newest revision instead of the one that is old enough.
+    /// Periodic compaction uses the newest revision instead of the one that is old enough.
     YoungCompacted,
-    /// What a compaction by age proposed counts as done, without being proposed.
+    /// A periodic compaction counts as done without being proposed.
     OldKept,
     /// A transaction that writes a key twice is proposed.
     DuplicateKeysTaken,
-    /// A piece of a watch response may be as large as the limit.
+    /// A watch response fragment may be exactly as large as the limit.
     FragmentAtLimit,
     /// The overlay is not bounded.
     OverlayUnbounded,
-    /// The engine forgets no entry, however far behind everybody it lies.
+    /// The in-memory Raft log is never trimmed.
     LogNeverTrimmed,
     /// The Raft log in memory is bounded in entries but not in bytes.
     LogBoundedInEntriesOnly,
-    /// A reply keeps its room when its client has taken it.
+    /// A response's memory charge is not released after the client has read it.
     ReplyRoomKept,
     /// A response larger than the memory budget is built, and charged only up to its share.
     LargeResponseUncharged,
-    /// A read waits until no applied change waits for its commit.
+    /// A read waits until all applied changes are committed to the store.
     ReadsWaitForBatch,
-    /// The log of recent revisions takes twice its room.
+    /// The cache of recent revisions uses twice its budget.
     RecentTooLarge,
-    /// A member reads the ranges of a transaction, and checks them, only for callers of its own (etcd issue 18667).
+    /// A member executes and validates a transaction's ranges only for its own clients (etcd issue 18667).
     RangesOnlyForCallers,
-    /// The update of a member makes a voter of it (etcd issue 21694).
+    /// Updating a learner turns it into a voter (etcd issue 21694).
     UpdateMakesVoter,
-    /// The directory is not synced when a received store gets its name (etcd issue 22340). (Lives in the backend.)
+    /// The directory is not synced after a received snapshot is renamed (etcd issue 22340). Injected in the backend.
     ReceivedNameNotSynced,
-    /// A start takes the newest received store, whether or not the log tells of it (etcd 3.7.2, MinimalEtcdVersion).
+    /// Startup installs the newest received snapshot even if the WAL has no record of it (etcd 3.7.2,
+    /// MinimalEtcdVersion).
     NewestFileInstalled,
-    /// The index is made without tombstones of keys that nothing else is known of (etcd issue 19179).
+    /// The rebuilt key index omits the tombstones of keys that have no other revision (etcd issue 19179).
     TombstoneNotIndexed,
-    /// A promotion or a removal changes the configuration, and not the rows of members (etcd issues 19557 and 20967).
+    /// A promotion or removal updates the Raft configuration but not the member rows (etcd issues 19557 and 20967).
     ChangeNotStored,
-    /// The messages of a step are sent in reverse (etcd 3.7.3, order).
+    /// The messages of a Raft step are sent in reverse order (etcd 3.7.3, order).
     MessagesReversed,
-    /// A sweep removes all rows at once.
+    /// A compaction sweep removes all rows in one step.
     SweepUnbounded,
-    /// A snapshot has no leases.
+    /// A snapshot omits the leases.
     LeasesNotExported,
     /// A serializable read does not see the last revision.
     SerializableBehind,
-    /// Whoever looks at a lease is not told of its last key.
+    /// A lease's key listing omits its last key.
     LastKeyUntold,
     /// A lease grant or revoke returns the store's current revision instead of the one at which it was applied.
     LeaseHeaderCurrent,
     /// A key stays attached to its lease when it is written without one.
     AttachmentKept,
-    /// A revocation holds in any term, whoever leads in it (etcd issue 15247).
+    /// A revocation is proposed in any term, regardless of which member is the leader (etcd issue 15247).
     RevokedInAnyTerm,
-    /// Followers are offered nothing while somebody lags.
+    /// Synced watchers get no events while any watcher is unsynced.
     FollowersWait,
-    /// A step for laggards reads all that the first one lacks (etcd issue 22264).
+    /// A catch-up step reads everything that the first unsynced watcher is missing (etcd issue 22264).
     ChunkUnbounded,
-    /// A token outlives the password that it was given for.
+    /// A token stays valid after the password that it was issued for changes.
     TokensKept,
-    /// Whoever waits for a lock has it as soon as one who waited before is gone.
+    /// A waiter acquires a lock as soon as any one earlier waiter is gone.
     TurnAfterOne,
-    /// A proposal that was held during a leadership transfer is passed on twice.
+    /// A proposal that was held during a leadership transfer is forwarded twice.
     HeldProposalSentTwice,
 }
 
@@ -131,20 +134,20 @@ std::thread_local! {
     static PLANTED: Cell<Option<Mutant>> = const { Cell::new(None) };
 }
 
-/// Plants a bug on this thread, or none. Returns what was there.
+/// Sets or clears the active mutant of this thread. Returns the previous one.
 #[cfg(mutants)]
 pub fn plant(mutant: Option<Mutant>) -> Option<Mutant> {
     PLANTED.replace(mutant)
 }
 
-/// Whether the bug is planted on this thread.
+/// Whether the mutant is active on this thread.
 #[cfg(mutants)]
 #[must_use]
 pub fn is_planted(mutant: Mutant) -> bool {
     PLANTED.get() == Some(mutant)
 }
 
-/// Takes the ranges out of a transaction.
+/// Removes the range operations from a transaction.
 #[cfg(mutants)]
 pub(crate) fn without_ranges(command: &mut detcd_core::command::Command) {
     use detcd_core::command::{Command, Op};
@@ -163,7 +166,7 @@ pub(crate) fn without_ranges(command: &mut detcd_core::command::Command) {
     }
 }
 
-/// Puts the messages of a step in reverse, if that is the bug, and leaves everything else where it stands.
+/// If `MessagesReversed` is active, reverses the order of a step's messages. Other effects keep their positions.
 #[cfg(mutants)]
 pub(crate) fn reverse_messages(effects: &mut detcd_core::raft::Effects) {
     use detcd_core::raft::Effect;
@@ -177,7 +180,7 @@ pub(crate) fn reverse_messages(effects: &mut detcd_core::raft::Effects) {
     }
 }
 
-/// Changes what a change of the membership writes.
+/// Alters the writes of a membership change according to the active mutant.
 #[cfg(mutants)]
 pub(crate) fn tamper(
     is_update: bool,
@@ -204,7 +207,7 @@ pub(crate) fn tamper(
     }
 }
 
-/// Whether the named bug is here. Always `false`, and free, in a normal build.
+/// Whether the named mutant is active. In a normal build it is a constant `false`.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __mutated {

@@ -1,28 +1,29 @@
-//! When a member had which revision, for a restore to a time. etcd's log has no times, so they are noted beside it.
+//! Records when a member reached each revision, for point-in-time restore. etcd's WAL has no timestamps, so they are
+//! kept in a separate file.
 //!
-//! A line is milliseconds since 1970 and a revision that was applied by then. Nothing is synced: a line that is lost only makes a restore go further back.
+//! Each line has a Unix time in milliseconds and a revision that was applied by then. The file is never synced: a lost
+//! line only makes a restore pick an earlier revision.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-/// In `member/`.
+/// File names in `member/`.
 const NEWER: &str = "revision-times";
 const OLDER: &str = "revision-times.old";
-/// Of each file: more than a day of a line a second.
+/// The size at which the file is rotated: more than a day at one line per second.
 const BYTES_MAX: u64 = 4 << 20;
 
-/// A revision, and a time at which it was applied already.
+/// A revision, and a time by which it had been applied.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct RevisionTime {
-    /// Since 1970.
+    /// Since the Unix epoch.
     pub millis: u64,
-    /// The revision.
     pub revision: i64,
 }
 
-/// Notes one in a member's directory.
+/// Appends a record to the file in a `member` directory, and rotates the file if it is full.
 ///
 /// # Errors
 /// The disk failed.
@@ -35,7 +36,7 @@ pub fn append(member: &Path, RevisionTime { millis, revision }: RevisionTime) ->
     Ok(())
 }
 
-/// All that were noted, in that order, but for lines that a crash or a full disk has cut.
+/// Returns all records in order, skipping lines that a crash or a full disk truncated.
 ///
 /// # Errors
 /// The disk failed.

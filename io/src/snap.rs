@@ -1,7 +1,8 @@
-//! etcd's `.snap` files: a snapshot of the log without the store, kept for an older etcd that may take the directory over.
+//! Reads and writes etcd's `.snap` files: Raft log snapshots without the store, kept for an older etcd that may take
+//! over the data directory.
 //!
-//! The invariant: a file of that name is whole – it is written under another name, synced and renamed, and its directory is synced, before
-//! the log's mark refers to it. A file that does not check out is set aside under another name, never removed and never trusted.
+//! Invariant: a `.snap` file is complete. It is written under a temporary name, synced and renamed, and its directory
+//! is synced, before the WAL's snapshot record refers to it. A corrupt file is renamed, never deleted and never used.
 
 pub mod fuzz;
 pub mod membership;
@@ -22,43 +23,43 @@ use crate::disk::{Disk, free_name, read_all, write_whole};
 use crate::fault::Fault;
 use crate::stats::CommitStats;
 
-/// A file of membership is some kilobytes; a longer one than this is not read.
+/// The membership takes a few kilobytes. A file larger than this is not read.
 const BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 const SUFFIX: &str = ".snap";
 
-/// What a `.snap` file holds.
+/// The contents of a `.snap` file.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Snapshot {
     /// The last entry that it covers.
     pub mark: LogPosition,
     /// The members at that entry.
     pub conf_state: raftpb::ConfState,
-    /// The membership as etcd's old store would write it (see [`membership`]).
+    /// The membership in the format of etcd's v2 store (see [`membership`]).
     pub data: Bytes,
 }
 
-/// What is wrong with the bytes of a `.snap` file.
+/// Why a `.snap` file is corrupt.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum Damage {
-    /// Nothing in it, or no checksum.
+    /// The data or the checksum is missing.
     #[error("snap: empty snapshot")]
     Empty,
-    /// The checksum does not fit.
+    /// The checksum does not match.
     #[error("snap: crc mismatch")]
     Crc,
-    /// No lawful encoding.
+    /// The protobuf encoding is invalid.
     #[error("snap: {0}")]
     Malformed(String),
 }
 
-/// The name of the file: term, then index.
+/// The file name: term, then index.
 #[must_use]
 pub fn file_name(mark: LogPosition) -> String {
     format!("{:016x}-{:016x}{SUFFIX}", mark.term.0, mark.index.0)
 }
 
-/// The bytes of the file.
+/// Encodes a `.snap` file.
 #[must_use]
 pub fn encode(snapshot: &Snapshot) -> Vec<u8> {
     let metadata = raftpb::SnapshotMetadata {
@@ -71,7 +72,7 @@ pub fn encode(snapshot: &Snapshot) -> Vec<u8> {
     snappb::Snapshot { crc: Some(crc32c(&data)), data: Some(data.into()) }.encode_to_vec()
 }
 
-/// Reads the bytes of a file.
+/// Decodes a `.snap` file and verifies its checksum.
 pub fn decode(bytes: Vec<u8>) -> Result<Snapshot, Damage> {
     let malformed = |error: prost::DecodeError| Damage::Malformed(error.to_string());
     let outer = snappb::Snapshot::decode(Bytes::from(bytes)).map_err(malformed)?;
@@ -94,7 +95,7 @@ pub fn decode(bytes: Vec<u8>) -> Result<Snapshot, Damage> {
     })
 }
 
-/// Writes a snapshot and makes it durable, its name included. Only then may the log's mark be written.
+/// Writes a snapshot durably, including its directory entry. The WAL's snapshot record may be written only afterwards.
 pub async fn save<D: Disk>(disk: &D, dir: &Path, snapshot: &Snapshot) -> Result<(), Fault> {
     write_whole(disk, dir, &file_name(snapshot.mark), &encode(snapshot)).await
 }
@@ -117,7 +118,7 @@ pub(crate) async fn save_timed<D: Disk>(
     Ok(())
 }
 
-/// Removes all but the newest `keep_max` snapshots. A file that comes back after a power cut is removed by the next call.
+/// Removes all but the newest `keep_max` snapshots. If a power failure restores a file, the next call removes it.
 pub async fn purge<D: Disk>(disk: &D, dir: &Path, keep_max: usize) -> Result<(), Fault> {
     let names = disk.list(dir).await.map_err(Fault::disk("list", dir))?;
     // Names sort by term, then index.
@@ -129,7 +130,7 @@ pub async fn purge<D: Disk>(disk: &D, dir: &Path, keep_max: usize) -> Result<(),
     Ok(())
 }
 
-/// The newest snapshot that checks out, or `None`. Those that do not are set aside, with a warning.
+/// Returns the newest valid snapshot, if any. Corrupt files are renamed, with a warning.
 pub async fn newest<D: Disk>(disk: &D, dir: &Path) -> Result<Option<Snapshot>, Fault> {
     let names = disk.list(dir).await.map_err(Fault::disk("list", dir))?;
     for name in names.iter().rev().filter_map(|name| name.to_str()).filter(|name| parse_name(name).is_some()) {
@@ -147,13 +148,13 @@ pub async fn newest<D: Disk>(disk: &D, dir: &Path) -> Result<Option<Snapshot>, F
     Ok(None)
 }
 
-/// What the newest file is about, by its name alone. The log's mark of it is written only afterwards, so it may be missing there.
+/// The log position in the newest file's name. The WAL may lack its snapshot record, which is written afterwards.
 pub async fn newest_name<D: Disk>(disk: &D, dir: &Path) -> Result<Option<LogPosition>, Fault> {
     let names = disk.list(dir).await.map_err(Fault::disk("list", dir))?;
     Ok(names.iter().rev().find_map(|name| parse_name(name.to_str()?)))
 }
 
-/// What a file of this name is about; one that was being written, or was set aside, has another kind of name.
+/// Parses the log position from a file name. Temporary and `.broken` files do not match.
 fn parse_name(name: &str) -> Option<LogPosition> {
     let (term, index) = name.strip_suffix(SUFFIX)?.split_once('-')?;
     let is_number = |part: &str| part.len() == 16 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -200,7 +201,7 @@ mod tests {
         for place in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();
             flipped[place / 8] ^= 1 << (place % 8);
-            // Some bits carry no meaning, like those of a varint beyond its type's width.
+            // Some bits are ignored, such as those of a varint beyond its type's width.
             if let Ok(read) = decode(flipped) {
                 assert_eq!(read, sample(10), "bit {place}");
             }

@@ -1,4 +1,4 @@
-//! Whole stores on their way between members: what the driver and those who make, send and install them hand to each other.
+//! The types that the driver exchanges with the workers that create, send and install snapshots.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,47 +12,43 @@ use crate::copier::StoreCopy;
 use crate::gauges::Gauges;
 use crate::peer::{SentStore, SnapshotRefused};
 
-/// What those who carry whole stores have ready.
+/// A result from a snapshot worker.
 #[derive(Debug)]
 pub enum SnapshotEvent {
-    /// By the snapshot sender, for another member.
+    /// From the snapshot sender: a copy for a follower.
     Shipment(OutgoingSnapshot),
-    /// By the installer, from another member.
+    /// From the installer: the leader's snapshot is staged.
     Staged(StagedStore),
 }
 
-/// A copy for a member, or none if it could not be made.
+/// A store copy for a follower.
 #[derive(Debug)]
 pub struct OutgoingSnapshot {
-    /// The member.
     pub to: MemberId,
-    /// The copy.
+    /// `None` if the copy could not be created.
     pub copied: Option<StoreCopy>,
 }
 
-/// A store that was received, with the message that it came with.
+/// An incoming snapshot and its Raft message.
 #[derive(Debug)]
 pub struct ReceivedSnapshot {
-    /// The sender.
     pub from: MemberId,
-    /// The message of the snapshot.
     pub message: Message,
-    /// Where it stands.
+    /// The snapshot's log position and configuration.
     pub snapshot: Snapshot,
-    /// The store.
     pub store: SentStore,
-    /// What the sender is told.
+    /// The response to the sender.
     pub answer: oneshot::Sender<Result<(), SnapshotRefused>>,
-    /// Keeps others away.
+    /// Excludes concurrent installs.
     pub under_way: InstallGuard,
 }
 
-/// A store that is being taken over. It is one as long as this is kept, and the only one.
+/// Marks a snapshot install as in progress until it is dropped. At most one exists at a time.
 #[derive(Debug)]
 pub struct InstallGuard(Arc<Gauges>);
 
 impl InstallGuard {
-    /// Counts one in `gauges`, unless there is one already.
+    /// Sets the install gauge. `None` if an install is already in progress.
     #[must_use]
     pub fn new(gauges: Arc<Gauges>) -> Option<Self> {
         let is_first = gauges.counted().installing.compare_exchange(0, 1, Ordering::AcqRel, Ordering::Acquire).is_ok();
@@ -66,10 +62,9 @@ impl Drop for InstallGuard {
     }
 }
 
-/// A store that can take the present one's place.
+/// A snapshot that is ready to replace the current store.
 #[derive(Debug)]
 pub struct StagedStore {
-    /// What it was made of.
     pub received: ReceivedSnapshot,
 }
 

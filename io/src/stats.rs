@@ -1,7 +1,7 @@
-//! What is counted and timed: plain atomics and histograms over fixed buckets, read by whoever exports them.
+//! Counters and fixed-bucket histograms for the metrics exporter, built on plain atomics.
 //!
-//! Invariant: nothing here decides anything, takes a lock or looks anything up. Counts are told apart by a number that the caller has already. Every bound is
-//! etcd's; names and labels belong to the exporter.
+//! Invariant: recording never affects behaviour, takes a lock or does a map lookup. Series are indexed by a number that
+//! the caller already has. All bucket bounds are etcd's. Metric names and labels belong to the exporter.
 
 pub mod ops;
 pub mod slow;
@@ -14,7 +14,7 @@ use detcd_core::apply::{Outcome, Write};
 use self::ops::{Op, Operations};
 use self::slow::SlowApplies;
 
-/// The upper ends of `N` buckets, each twice the one before; in nanoseconds.
+/// The upper bounds of `N` exponential buckets with factor 2, in nanoseconds.
 const fn doubling<const N: usize>(first: u64) -> [u64; N] {
     let mut ends = [first; N];
     let mut at = 1;
@@ -28,56 +28,56 @@ const fn doubling<const N: usize>(first: u64) -> [u64; N] {
 const MICRO: u64 = 1_000;
 const MILLI: u64 = 1_000 * MICRO;
 
-/// 1 ms to 8.192 s: disks and requests.
+/// 1 ms to 8.192 s: disk operations and requests.
 pub const DISK: &[u64] = &doubling::<14>(MILLI);
 /// 0.1 ms to 52.4288 s: apply and ranges.
 pub const APPLY: &[u64] = &doubling::<20>(100 * MICRO);
 /// 0.1 s to 409.6 s: defragmentation.
 pub const DEFRAGMENT: &[u64] = &doubling::<13>(100 * MILLI);
-/// 10 ms to 655.36 s: copies for others.
+/// 10 ms to 655.36 s: snapshots for clients.
 pub const SNAPSHOT: &[u64] = &doubling::<17>(10 * MILLI);
 /// 10 ms to 163.84 s: hashes.
 pub const HASH: &[u64] = &doubling::<15>(10 * MILLI);
-/// 1 ms to 4096 ms: one step of a sweep.
+/// 1 ms to 4096 ms: one step of a compaction sweep.
 pub const SWEEP_STEP: &[u64] = &doubling::<13>(MILLI);
-/// 100 ms to 819200 ms: a whole sweep.
+/// 100 ms to 819200 ms: a whole compaction sweep.
 pub const SWEEP: &[u64] = &doubling::<14>(100 * MILLI);
-/// 0.5 ms to 4096 ms: what a sweep does in the index.
+/// 0.5 ms to 4096 ms: compaction of the key index.
 pub const SWEEP_INDEX: &[u64] = &doubling::<14>(500 * MICRO);
-/// 0.1 s to 51.2 s: stores on their way between members.
+/// 0.1 s to 51.2 s: snapshot transfers between members.
 pub const STORES: &[u64] = &doubling::<10>(100 * MILLI);
-/// 0.1 ms to 3.2768 s: answers of members to probes.
+/// 0.1 ms to 3.2768 s: round trips of peer probes.
 pub const ROUND_TRIP: &[u64] = &doubling::<16>(100 * MICRO);
 
-/// How long things took.
+/// A histogram of durations.
 #[derive(Debug)]
 pub struct Histogram {
     ends: &'static [u64],
-    /// One for each end, and one for what is above all of them.
+    /// One count per bound, plus the overflow bucket.
     counts: Box<[AtomicU64]>,
     nanos: AtomicU64,
 }
 
-/// A histogram at one moment.
+/// A point-in-time copy of a histogram.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Reading {
-    /// The upper end of each bucket in nanoseconds, and how many were no longer than it.
+    /// Each bucket's inclusive upper bound in nanoseconds, and its cumulative count.
     pub buckets: Vec<(u64, u64)>,
-    /// How many there were.
+    /// The number of observations.
     pub count: u64,
-    /// How long they took together, in nanoseconds.
+    /// The sum of all observations.
     pub nanos: u64,
 }
 
 impl Histogram {
-    /// An empty one; the upper `ends` of its buckets are nanoseconds in rising order.
+    /// Creates an empty histogram. `ends` are the buckets' upper bounds in nanoseconds, ascending.
     #[must_use]
     pub fn new(ends: &'static [u64]) -> Self {
         let counts = (0..=ends.len()).map(|_| AtomicU64::new(0)).collect();
         Self { ends, counts, nanos: AtomicU64::new(0) }
     }
 
-    /// Something took so long.
+    /// Records a duration.
     pub fn observe(&self, took: Duration) {
         let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
         let bucket = self.ends.partition_point(|end| *end < nanos);
@@ -85,7 +85,7 @@ impl Histogram {
         self.nanos.fetch_add(nanos, Ordering::Relaxed);
     }
 
-    /// What it holds now. Buckets add up even while others are observing.
+    /// Reads the histogram. The cumulative counts are consistent even during concurrent observations.
     #[must_use]
     pub fn read(&self) -> Reading {
         let mut count = 0;
@@ -99,23 +99,21 @@ impl Histogram {
     }
 }
 
-/// How long things took, apart for those that went well and those that did not.
+/// Separate duration histograms for successes and failures.
 #[derive(Debug)]
 pub struct Outcomes {
-    /// They went well.
     pub done: Histogram,
-    /// They did not.
     pub failed: Histogram,
 }
 
 impl Outcomes {
-    /// None so far.
+    /// Creates two empty histograms with these bucket bounds.
     #[must_use]
     pub fn new(ends: &'static [u64]) -> Self {
         Self { done: Histogram::new(ends), failed: Histogram::new(ends) }
     }
 
-    /// Something took so long.
+    /// Records a duration.
     pub fn observe(&self, well: bool, took: Duration) {
         if well { &self.done } else { &self.failed }.observe(took);
     }
@@ -126,12 +124,12 @@ pub fn add(counter: &AtomicU64, count: u64) {
     counter.fetch_add(count, Ordering::Relaxed);
 }
 
-/// The log's.
+/// The WAL's statistics.
 #[derive(Debug)]
 pub struct LogStats {
-    /// Syncs.
+    /// Fsync durations.
     pub sync: Histogram,
-    /// Writes, each of one group.
+    /// Write durations, one per group of records.
     pub write: Histogram,
     /// Bytes written.
     pub bytes: AtomicU64,
@@ -143,20 +141,20 @@ impl Default for LogStats {
     }
 }
 
-/// The committer's.
+/// The committer's statistics.
 #[derive(Debug)]
 pub struct CommitStats {
-    /// Batches made durable.
+    /// Batch commit durations.
     pub commit: Histogram,
-    /// `.snap` files made durable.
+    /// The total time to save a `.snap` file.
     pub snap: Histogram,
-    /// The encoding of those files.
+    /// The time to encode it.
     pub snap_encode: Histogram,
-    /// Their write and fsync.
+    /// The time to write and fsync it.
     pub snap_sync: Histogram,
-    /// Whole defragmentations.
+    /// Defragmentation durations.
     pub defragment: Histogram,
-    /// One while the store is defragmented.
+    /// 1 while a defragmentation is running, otherwise 0.
     pub defragmenting: AtomicU64,
 }
 
@@ -173,18 +171,18 @@ impl Default for CommitStats {
     }
 }
 
-/// The compactor's.
+/// The compactor's statistics.
 #[derive(Debug)]
 pub struct SweepStats {
-    /// Steps between two pauses.
+    /// The duration of each step between two pauses.
     pub step: Histogram,
-    /// Whole sweeps, pauses included.
+    /// The duration of a whole sweep, including pauses.
     pub sweep: Histogram,
-    /// What each sweep did in the index, all of its steps together.
+    /// The total time that a sweep spent on the key index.
     pub index: Histogram,
     /// Rows removed.
     pub rows: AtomicU64,
-    /// When the last sweep ended, in seconds since 1970; zero if none has.
+    /// When the last sweep finished, in Unix seconds. Zero if none has.
     pub last_seconds: AtomicU64,
 }
 
@@ -200,26 +198,25 @@ impl Default for SweepStats {
     }
 }
 
-/// The store's: what was applied to it and read from it.
+/// Statistics of applies and reads on the store.
 #[derive(Debug)]
 pub struct StoreStats {
-    /// Puts.
     pub puts: AtomicU64,
-    /// Range deletes; of a lease that ends, one for each key.
+    /// Range deletes. A lease revocation counts one per key.
     pub deletes: AtomicU64,
-    /// Ranges: asked for, alone or inside transactions, and those for the previous value of a single put or delete.
+    /// Range reads: standalone, inside transactions, and those that fetch the previous value for a single put or
+    /// delete.
     pub ranges: AtomicU64,
-    /// Commands of more than one of these operations.
+    /// Commands with more than one of these operations.
     pub txns: AtomicU64,
     /// Bytes of keys and values that were put.
     pub put_bytes: AtomicU64,
     /// Applies and reads that took longer than expected.
     pub slow: SlowApplies,
-    /// Applies, from the first slice to the last, by [`Op`].
+    /// Apply durations from a command's first step to its last, indexed by [`Op`].
     pub applies: Box<[Outcomes]>,
-    /// Ranges asked for alone.
+    /// Durations of standalone range requests.
     pub range: Outcomes,
-    /// The compactor's.
     pub sweeps: SweepStats,
 }
 
@@ -241,7 +238,7 @@ impl Default for StoreStats {
 }
 
 impl StoreStats {
-    /// A command was applied in so long; `before` counts what was read ahead of it.
+    /// Records an applied command. `before` is the number of range reads that preceded it.
     pub(crate) fn on_applied(&self, op: Op, before: u64, outcome: &Outcome, took: Duration) {
         let well = matches!(&outcome.reply, Ok(_) | Err(detcd_core::reply::Rejected::Compacted));
         self.applies[op as usize].observe(well, took);
@@ -315,7 +312,7 @@ mod tests {
         let outcome = |reply, writes| Outcome { reply, writes, events: Vec::new() };
         let fast = Duration::from_micros(1);
         stats.on_applied(Op::Put, 0, &outcome(Ok(put.clone()), vec![row("k")]), fast);
-        // It looked at what it replaced: two operations.
+        // Reading the previous value makes this two operations.
         stats.on_applied(Op::Put, 1, &outcome(Ok(put), vec![row("key")]), Duration::from_millis(100) + fast);
         let gone = |key: &'static str| Write::Tombstone { revision: Revision::new(3, 0), key: key.into() };
         stats.on_applied(Op::LeaseRevoke, 0, &outcome(Ok(Reply::Empty), vec![gone("k"), gone("key")]), fast);

@@ -1,24 +1,25 @@
-//! Long work goes in turns, and between two of them others go first.
+//! Cooperative yielding between the steps of long-running work.
 //!
-//! The system often puts a thread that wakes behind one that computes, on the same processor, and lets it wait there for milliseconds. So a turn gives up the processor, too, and not only its
-//! place among the runtime's tasks.
+//! The OS often queues a waking thread behind a busy one on the same CPU, where it can wait for milliseconds. These
+//! functions therefore yield the CPU to other threads, not only to other tasks of the runtime.
 
 use std::cell::Cell;
 
 use crate::clock::Instant;
 
 thread_local! {
-    /// Until when this thread keeps its processor.
+    /// The time until which this thread does not yield the CPU again.
     static KEPT_UNTIL: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
-/// Ends a task's turn: other threads go first, and then other tasks.
+/// Yields to other threads, then to other tasks.
 pub async fn end() {
     yield_processor();
     tokio::task::yield_now().await;
 }
 
-/// Lets threads go first that wait for this processor. The time that they take is then the caller's own, so beside a program that computes without end its work takes twice as long at most.
+/// Yields to threads that are waiting for this CPU. The caller then runs for as long as they did before it yields
+/// again, so a CPU-bound neighbor slows it down by at most a factor of two.
 pub fn yield_processor() {
     yield_by(Instant::now, std::thread::yield_now);
 }
@@ -38,7 +39,8 @@ mod tests {
 
     use super::*;
 
-    /// How many milliseconds a hundred turns of one each take, and how often others ran, if they run for so many.
+    /// Simulates 100 steps of 1 ms, with other threads running for `other_threads_ms` per yield. Returns the total time
+    /// in milliseconds and the number of yields.
     fn hundred_turns(others_take: u64) -> (u128, u32) {
         KEPT_UNTIL.set(None);
         let began = Instant::now();

@@ -1,4 +1,4 @@
-//! The bbolt reader and writer: each against the other, against files that etcd wrote, and against damage.
+//! Tests the bbolt reader and writer against each other, against files that etcd wrote, and against corruption.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ use proptest::prelude::*;
 
 type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 type Buckets = BTreeMap<Vec<u8>, Rows>;
-/// Buckets and rows in the order of their file.
+/// Buckets and rows in file order.
 type Found = Vec<(Bytes, Vec<(Bytes, Bytes)>)>;
 
 fn ready<F: Future>(future: F) -> F::Output {
@@ -50,7 +50,7 @@ fn write(buckets: &Buckets, take_after: usize) -> Vec<u8> {
     file
 }
 
-/// All buckets and rows, in the order of the file.
+/// Reads all buckets and rows in file order.
 fn read(bytes: Vec<u8>) -> Result<Found, Fault> {
     let disk = MemoryDisk::new();
     let path = PathBuf::from("db");
@@ -75,7 +75,7 @@ fn plain(buckets: Found) -> Buckets {
     buckets.into_iter().map(|(name, found)| (name.to_vec(), rows(found))).collect()
 }
 
-/// Values from nothing to several pages.
+/// Rows whose values range from empty to several pages.
 fn any_rows() -> impl Strategy<Value = Rows> {
     let value = prop_oneof![
         6 => prop::collection::vec(any::<u8>(), 0..40),
@@ -96,7 +96,7 @@ proptest! {
         prop_assert_eq!(plain(read(write(&buckets, take_after)).unwrap()), buckets);
     }
 
-    /// Whatever a byte is changed to: an error or rows, and an end.
+    /// Whatever bytes are changed, reading terminates with rows or an error.
     #[test]
     fn damage_is_told_or_harmless(rows in any_rows(), damage in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4)) {
         let mut file = write(&[(b"key".to_vec(), rows)].into(), usize::MAX);
@@ -122,7 +122,7 @@ fn golden(name: &str) -> Vec<u8> {
     std::fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/golden/bbolt").join(name)).unwrap()
 }
 
-/// What `etcdutl snapshot status` calls the hash: a CRC over the buckets' names and all rows.
+/// The hash that `etcdutl snapshot status` reports: a CRC over the bucket names and all rows.
 fn status_hash(buckets: &[(Bytes, Vec<(Bytes, Bytes)>)]) -> u32 {
     buckets.iter().fold(0, |crc, (name, rows)| {
         let crc = crc32c::crc32c_append(crc, name);
@@ -139,7 +139,7 @@ fn files_that_etcd_wrote_are_read_and_written_again() {
         assert_eq!((status_hash(&buckets), found), (hash, rows), "{name}");
         let again = read(write(&plain(buckets.clone()), usize::MAX)).unwrap();
         assert_eq!(again, buckets, "{name}");
-        // One meta is enough; which one does not matter in a copy.
+        // One valid meta page is enough. In a snapshot, either will do.
         for meta in [0, 4096] {
             let mut one = file.clone();
             one[meta + 20..meta + 24].fill(0xff);
@@ -161,7 +161,7 @@ fn what_is_no_database_is_named() {
     assert!(short.contains("the file ends before its page"), "{short}");
 }
 
-/// A page that names itself as its child would be walked for ever.
+/// A page that references itself as its child would be traversed forever.
 #[test]
 fn a_tree_with_a_circle_ends_in_an_error() {
     let rows: Rows = (0_u32..2_000).map(|number| (number.to_be_bytes().to_vec(), vec![b'v'; 40])).collect();
@@ -173,5 +173,5 @@ fn a_tree_with_a_circle_ends_in_an_error() {
     assert!(text.contains("twice") || text.contains("levels"), "{text}");
 }
 
-/// Snapshots of the real etcd 3.7.3, with what `etcdutl snapshot status` says of them.
+/// Snapshots from etcd 3.7.3, with the hash and key count that `etcdutl snapshot status` reports.
 const FILES: [(&str, u32, usize); 2] = [("small.db", 1_434_685_541, 3), ("mixed.db", 2_319_719_367, 74)];

@@ -1,16 +1,16 @@
-//! What is wrong with a database is told in words: the checks that a small file can fail, each by one that fails no other.
+//! Tests the error message of each bbolt validity check, with a small file that fails only that check.
 
 use detcd_io::bbolt::Meta;
 use detcd_io::bbolt::fuzz::{Outcome, read};
 use detcd_io::bbolt::page::{BRANCH, BUCKET, ELEMENT_BYTES, HEADER_BYTES, Header, LEAF};
 
 const PAGE_BYTES: usize = 1024;
-/// The pages of a sound file: two metas, the root, and a bucket's branch and leaf.
+/// Page IDs in a valid file. After the two meta pages come the root, then a bucket's branch and leaf.
 const ROOT: u64 = 2;
 const TOP: u64 = 3;
 const ROWS: u64 = 4;
 
-/// A page with these elements as a leaf has them: what each is, its key and its value.
+/// Builds a page with elements in leaf layout, each given as flags, key and value.
 fn page(pgid: u64, flags: u16, elements: &[(u32, &[u8], &[u8])]) -> Vec<u8> {
     let (mut heads, mut parts) = (Vec::new(), Vec::new());
     for (at, (word, key, value)) in elements.iter().enumerate() {
@@ -44,17 +44,17 @@ fn branch(pgid: u64, elements: &[(&[u8], u64)]) -> Vec<u8> {
     page
 }
 
-/// The value of a bucket: its root, and a number that etcd does not use.
+/// The value of a bucket element: its root page and a sequence number that etcd does not use.
 fn bucket(root: u64) -> Vec<u8> {
     [root.to_le_bytes(), [0; 8]].concat()
 }
 
-/// A bucket inside its element.
+/// The value of an inline bucket.
 fn inline(page: &[u8]) -> Vec<u8> {
     [&bucket(0), page].concat()
 }
 
-/// The file of these pages behind the metas.
+/// Builds a file from two meta pages followed by `pages`.
 fn file(pages: &[Vec<u8>]) -> Vec<u8> {
     let tree = pages.concat();
     let high_water = (2 + tree.len() / PAGE_BYTES) as u64;
@@ -62,7 +62,7 @@ fn file(pages: &[Vec<u8>]) -> Vec<u8> {
     [meta(0), meta(1), tree].concat()
 }
 
-/// A file whose one bucket is this page, or the tree that it begins.
+/// Builds a file with one bucket, whose tree is rooted at the first of `pages`.
 fn file_of_rows(pages: &[Vec<u8>]) -> Vec<u8> {
     file(&[&[leaf(ROOT, &[(BUCKET, b"key", &bucket(TOP))])], pages].concat())
 }
@@ -138,19 +138,20 @@ fn an_element_outside_its_page_is_told() {
     let (rows, tops) = (leaf(TOP, &[(0, b"a", b"1")]), branch(TOP, &[(b"a", ROWS)]));
     let room = (PAGE_BYTES - HEADER_BYTES) as u32;
     for word in [room + 1, u32::MAX] {
-        // Of a leaf: where the key lies, how long it is, and the value; of a branch: where the key lies and how long it is.
+        // A leaf element has a key offset, key length and value length. A branch element has a key offset and key
+        // length.
         assert_eq!([4, 8, 12].map(|at| reach(&rows, at, word)), [OUTSIDE; 3], "{word}");
         assert_eq!([0, 4].map(|at| reach(&tops, at, word)), [OUTSIDE; 2], "{word}");
     }
     assert_eq!(reach(&rows, 12, room - ELEMENT_BYTES as u32 - 1), "1 buckets, 1 rows", "to its last byte");
 }
 
-/// Nothing empty or round is walked for ever.
+/// Traversal terminates even if a tree has empty or repeated pages.
 #[test]
 fn a_tree_without_an_end_is_told() {
     let same: Vec<(&[u8], u64)> = vec![(b"a", ROWS); 8];
     let told_of = |times: usize| told(&file_of_rows(&[branch(TOP, &same[..times]), leaf(ROWS, &[])]));
-    // Five pages in all; the branch is one.
+    // The file has five pages, and the branch uses up one of the five visits.
     assert_eq!(told_of(4), "1 buckets, 0 rows");
     assert_eq!(told_of(5), "page 4 or another one is part of the tree twice");
     let chain = |levels: u64| {
@@ -161,12 +162,12 @@ fn a_tree_without_an_end_is_told() {
     assert_eq!(chain(33), "a tree of more levels than any file needs");
 }
 
-/// A meta lies where its own page size says, or it is something else that looks like one.
+/// A meta page is valid only at the offset that its own page size implies.
 #[test]
 fn of_two_metas_the_newer_one_counts_if_it_is_in_its_place() {
     let sound = file_of_rows(&[leaf(TOP, &[(0, b"a", b"1")])]);
     let high_water = (sound.len() / PAGE_BYTES) as u64;
-    // The sound file with a meta in the place of a page, and with so many metas of its own.
+    // Writes `meta` over page `page_index` of the valid file, keeping `valid_metas` of its original meta pages.
     let with = |place: usize, meta: Meta, own: usize| {
         let mut file = sound.clone();
         file.resize(16 * PAGE_BYTES, 0);
@@ -179,7 +180,7 @@ fn of_two_metas_the_newer_one_counts_if_it_is_in_its_place() {
     let (newer, older) = (Meta { page_bytes: 1024, ..elsewhere }, Meta { page_bytes: 1024, txid: 0, ..elsewhere });
     assert_eq!(with(1, newer, 2), "page 99 is named, but there is none");
     assert_eq!(with(0, older, 2), "1 buckets, 1 rows");
-    // With the first one gone the second is looked for, at every size of page.
+    // Without the first meta page, the second is searched for at every page size.
     assert_eq!(with(4, elsewhere, 0), "page 99 is named, but there is none");
     assert!(with(1, elsewhere, 0).starts_with("no valid meta page"));
 }

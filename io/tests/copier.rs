@@ -1,4 +1,4 @@
-//! Copies of the store: who keeps a place on the disk, for how long, and who is turned away.
+//! Tests the copier's slots: which copies hold one, for how long, and which requests are rejected.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ async fn new() -> (Copier<MemoryBackend, MemoryDisk>, CopierHandle) {
     copier(MemoryBackend::default(), disk, directory, Chunk::USUAL, Arc::<Gauges>::default())
 }
 
-/// So long that whatever can happen without further doing has happened.
+/// Waits long enough for all runnable tasks to make progress.
 async fn settle() {
     tokio::time::sleep(Duration::from_millis(50)).await;
 }
@@ -50,7 +50,7 @@ async fn a_copy_waits_for_a_place_and_gets_that_of_one_that_is_dropped() {
 async fn who_gives_up_keeps_no_place() {
     let (copier, copies) = new().await;
     tokio::spawn(copier.run());
-    // Each time a bit later, so that every stage of the making is met.
+    // Cancel a little later each time, to hit every stage of creating a copy.
     for patience in (0..8).cycle().take(16 * COPIES_MAX) {
         let asking = copies.clone();
         let asked = tokio::spawn(async move { asking.make().await.map(drop) });
@@ -71,7 +71,7 @@ async fn a_copy_that_is_made_and_not_taken_keeps_no_place() {
             let copies = copies.clone();
             async move { copies.make().await }
         });
-        // Polled once, so that it waits for its answer; dropped with the answer inside.
+        // Poll once, so that the request waits for its response. It is later dropped with the response unread.
         tokio::select! {
             biased;
             _ = &mut asking => panic!("nobody works yet"),
@@ -124,7 +124,7 @@ async fn more_than_can_wait_are_refused_and_those_who_left_do_not_count() {
     last.await.expect("no panic").expect("there is a place");
 }
 
-/// A copier of a store that takes many chunks, and its disk.
+/// Starts a copier for a store that spans many chunks. Also returns its disk.
 async fn of_many_rows() -> (CopierHandle, MemoryDisk) {
     let (store, disk, directory) = (MemoryBackend::default(), MemoryDisk::new(), Path::new("/copies"));
     let row = |at: u8| RawRow {

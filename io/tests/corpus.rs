@@ -1,7 +1,8 @@
-//! Logs that the real etcd wrote, and what its own reader makes of them: ours says the same, case by case.
+//! Checks that our reader agrees with etcd's on WALs that etcd wrote.
 //!
-//! `make corpus` writes the cases (`tests/golden/wal/<case>/`): a log, sound or damaged on purpose, and etcd's judgement of it. The fuzzers'
-//! functions run here too, over these files and over everything that a fuzzer once found, so that a finding stays found without a fuzzer.
+//! `make corpus` writes the cases to `tests/golden/wal/<case>/`. Each has a WAL, intact or deliberately corrupted, and
+//! etcd's result for it. The fuzz targets also run here, over these files and over all past fuzzer findings, as
+//! regression tests.
 #![allow(clippy::unwrap_used)]
 
 use std::fs;
@@ -24,7 +25,7 @@ use detcd_io::wal::{
 use detcd_proto::etcdserverpb::PutRequest;
 use detcd_tests::seeds::seeds;
 
-/// etcd's judgement of a log, as its corpus maker writes it.
+/// etcd's result for a WAL, as written by the corpus generator.
 #[derive(Deserialize)]
 struct Judgement {
     why: String,
@@ -59,7 +60,7 @@ struct Record {
 #[derive(Debug, Deserialize, Eq, PartialEq)]
 struct Reading {
     class: String,
-    /// etcd's text, for people. `from` ours is empty, so it is left out of comparisons.
+    /// etcd's error message, for human readers. It is excluded from comparisons.
     #[serde(default)]
     error: String,
     #[serde(default)]
@@ -83,7 +84,7 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests")
 }
 
-/// The cases by name.
+/// The name and directory of each case, sorted by name.
 fn cases() -> Vec<(String, PathBuf)> {
     let mut cases: Vec<_> = fs::read_dir(root().join("golden/wal"))
         .unwrap()
@@ -97,7 +98,7 @@ fn cases() -> Vec<(String, PathBuf)> {
 
 const DIR: &str = "wal";
 
-/// The case's log on a disk in memory.
+/// Loads the case's WAL onto an in-memory disk.
 fn loaded(case: &Path) -> MemoryDisk {
     let disk = MemoryDisk::new();
     for entry in fs::read_dir(case.join(DIR)).unwrap() {
@@ -125,7 +126,7 @@ fn options() -> Options {
     Options { dir: DIR.into(), segment_bytes: 16_384 }
 }
 
-/// Our error in the classes of etcd's errors.
+/// Maps our error to the class of the corresponding etcd error.
 fn class(error: &WalError) -> &'static str {
     match error {
         WalError::Damaged(damage) => match &damage.kind {
@@ -158,7 +159,7 @@ fn entry_record(entry: &Entry) -> EntryRecord {
     EntryRecord { term: entry.term.0, index: entry.index.0, r#type: kind, bytes: entry.payload.len(), crc32c }
 }
 
-/// The bytes of a metadata record, as hexadecimal digits.
+/// The encoded metadata record in hexadecimal.
 fn hex(metadata: Metadata) -> String {
     let (mut out, mut crc) = (Vec::new(), 0);
     entry::put_metadata(&mut out, &mut crc, metadata);
@@ -166,7 +167,7 @@ fn hex(metadata: Metadata) -> String {
     data.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// What our reader makes of a log, in the shape of etcd's judgement.
+/// Reads a WAL with our reader and converts the result to the corpus format.
 fn reading(disk: &MemoryDisk, start: Record) -> Reading {
     let mark = LogPosition { term: Term(start.term), index: Index(start.index) };
     let nothing = |class: &str| Reading {
@@ -233,7 +234,8 @@ fn every_log_reads_as_etcd_reads_it() {
     }
 }
 
-/// Where etcd cuts a log for a length that has rotted, and goes on without what was acknowledged behind it (`rotten-end` in docs/compatibility.md).
+/// The case in which etcd truncates the WAL at a corrupt length field and continues without the acknowledged entries
+/// after it (`rotten-end` in docs/compatibility.md).
 const ROTTEN_LENGTH: &str = "huge-length";
 
 #[test]
@@ -248,10 +250,10 @@ fn a_log_that_etcd_would_cut_for_a_rotten_length_is_refused_and_left() {
     assert_eq!(files(&disk), before);
 }
 
-/// The member whose logs the corpus holds.
+/// The member that owns the WALs in the corpus.
 const MEMBER: MemberId = MemberId(0xa1);
 
-/// A case's log as the boot fuzzer reads one, with a store that has applied what the log does not hold.
+/// Encodes a case's WAL as input for the boot fuzzer, with a store that has applied everything before the WAL's start.
 fn boot_input(case: &Path) -> Vec<u8> {
     let text = fs::read(case.join("expect.json")).unwrap();
     let start = serde_json::from_slice::<Judgement>(&text).unwrap().start;
@@ -262,7 +264,7 @@ fn boot_input(case: &Path) -> Vec<u8> {
     boot::fuzz::input::of_log(&segments, MEMBER, LogPosition { term: Term(start.term), index: Index(start.index) })
 }
 
-/// Every file below a directory of the corpus whose name passes.
+/// The content of every file below a corpus directory whose name matches.
 fn files_below(directory: &str, passes: impl Fn(&str) -> bool) -> Vec<Vec<u8>> {
     let (mut found, mut open) = (Vec::new(), vec![root().join("golden").join(directory)]);
     while let Some(directory) = open.pop() {
@@ -324,7 +326,8 @@ fn what_the_fuzzers_once_found_stays_found() {
     }
 }
 
-/// The boot fuzzer's seeds are etcd's logs in its own format. `WRITE_SEEDS=1` writes them anew after the corpus was made anew.
+/// The boot fuzzer's seeds are etcd's WALs in its input format. Rewrite them with `WRITE_SEEDS=1` after regenerating
+/// the corpus.
 #[test]
 fn the_seeds_are_etcds_logs() {
     let seeds = root().join("../fuzz/seeds/boot");
@@ -338,7 +341,7 @@ fn the_seeds_are_etcds_logs() {
     }
 }
 
-/// Directories of etcd's in that format: their import is a start, too.
+/// etcd data directories are seeds too, because importing one is part of startup.
 #[test]
 fn and_its_directories() {
     let seeds = root().join("../fuzz/seeds/boot");
@@ -354,7 +357,7 @@ fn and_its_directories() {
             fs::write(&path, &input).unwrap();
         }
         assert_eq!(fs::read(&path).unwrap(), input, "{name}");
-        // Found by the fuzzer: a refusal after the claim, whose write test takes a file of its own away.
+        // Found by the fuzzer: a rejection after the directory is claimed, where the write test removes its own file.
         for input in [boot::fuzz::input::with_touch(input.clone()), input] {
             let outcome = boot::fuzz::start(&input);
             assert_eq!(matches!(outcome, boot::fuzz::Outcome::Started { .. }), started, "{name}: {outcome:?}");
@@ -362,7 +365,7 @@ fn and_its_directories() {
     }
 }
 
-/// An import that ended before it was done is finished, if the database is still the one that was imported.
+/// An interrupted import is completed if the database is still the one that was being imported.
 #[test]
 fn and_an_import_that_is_not_done() {
     let directory = root().join("golden/etcd/young/member");
@@ -380,7 +383,7 @@ fn and_an_import_that_is_not_done() {
     assert!(matches!(&outcome, boot::fuzz::Outcome::Failed(why) if why.contains("unfinished import")), "{outcome:?}");
 }
 
-/// Short logs of every kind.
+/// Short WALs of every kind.
 const SEEDS: [&str; 12] = [
     "configuration",
     "fresh",
@@ -396,7 +399,7 @@ const SEEDS: [&str; 12] = [
     "gap",
 ];
 
-/// Logs that say what etcd's do not: members that come and go. Each is started; `made-removed` tells of its own end.
+/// Synthetic WALs with membership changes, which etcd's corpus lacks. In `made-removed`, the member itself is removed.
 #[test]
 fn and_logs_that_were_made_up() {
     let put = detcd_io::codec::entry::encode(
@@ -426,7 +429,8 @@ fn and_logs_that_were_made_up() {
     check_seed("made-unfinished-import", &unfinished, true);
 }
 
-/// The directory of an etcd that is all that is left of its cluster goes on alone, unless its log tells of its own end; that is seen before the import.
+/// An imported etcd data directory can force a new cluster unless its WAL removes the member itself. That is detected
+/// before the import.
 #[test]
 fn and_directories_that_are_forced() {
     let (found, join, leave, end, commit) = ([2, 0, 0], [2, 1, 0], [5, 1, 0], [5, 0, 0], [10, 0, 0]);
@@ -441,13 +445,13 @@ fn and_directories_that_are_forced() {
         check_seed(&format!("import-forced-{name}"), &input, started);
         if !started {
             let boot::fuzz::Outcome::Failed(cause) = boot::fuzz::start(&input) else { panic!("{name}") };
-            // By its name, which it would have lost with the import.
+            // The error names the database by its original name, which an import would have changed.
             assert!(cause.starts_with("d/member/snap/db: ") && cause.contains("cannot go on alone"), "{cause}");
         }
     }
 }
 
-/// A second member joins the first; one that has served before does not, and nor does one of which nobody knows.
+/// A second member joins the first, unless it has served before or is unknown to the cluster.
 #[test]
 fn and_members_that_join() {
     let inputs: [(&str, &[[u8; 2]], bool); 4] = [
@@ -461,7 +465,7 @@ fn and_members_that_join() {
     }
 }
 
-/// The boot fuzzer has this seed, and a member starts on it or does not. `WRITE_SEEDS=1` writes it.
+/// Asserts that the boot fuzzer has this seed and whether a member starts on it. `WRITE_SEEDS=1` writes the seed.
 fn check_seed(name: &str, input: &[u8], started: bool) {
     let path = root().join("../fuzz/seeds/boot").join(name);
     if std::env::var_os("WRITE_SEEDS").is_some() {

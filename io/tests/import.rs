@@ -1,5 +1,7 @@
-//! Data directories that the real etcd 3.7.3 wrote (`make corpus`), and what it answers on them: a member of ours starts on each with the same
-//! revisions, hashes, leases and alarms, over a store in memory and over LMDB; or refuses it by name and leaves it as it was.
+//! Imports data directories that etcd 3.7.3 wrote (`make corpus`), into both the in-memory store and LMDB.
+//!
+//! A member must either start with the same revisions, hashes, leases and alarms that etcd reports, or reject the
+//! directory with a specific error and leave it unchanged.
 #![allow(clippy::unwrap_used)]
 
 mod imports;
@@ -26,12 +28,12 @@ use detcd_io::store::memory::{MemoryBackend, MemoryStores};
 use detcd_io::wal::fuzz::ready;
 use imports::{Case, Rights, cases, start};
 
-/// Whoever starts on it finds what etcd would.
+/// Asserts that `store` matches what etcd reports for the case.
 fn check<B: Backend>(case: &Case, store: &Store<B>) {
     let expect = &case.expect;
     assert_eq!(store.current(), expect.revision, "{}", case.name);
     assert_eq!(store.view().compacted(), expect.compacted, "{}", case.name);
-    // The empty name, which raising a revision makes, is none that anybody can ask for.
+    // Bumping the revision creates a key with an empty name, which no client can request.
     let nameless = usize::from(case.name == "restored-bumped");
     assert_eq!(store.live_keys() - nameless, expect.keys, "{}", case.name);
     assert_eq!(store.alarms().iter().count(), expect.alarms, "{}", case.name);
@@ -50,7 +52,7 @@ fn check<B: Backend>(case: &Case, store: &Store<B>) {
     }
 }
 
-/// What etcd's clients are told of users and roles.
+/// Users and roles as etcd reports them to clients.
 fn access(auth: &AuthStore) -> Rights {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
     let told = |permission: &Permission| {
@@ -62,7 +64,7 @@ fn access(auth: &AuthStore) -> Rights {
         };
         [kind.to_owned(), text(&permission.key), text(&permission.range_end)]
     };
-    // This one has no permissions of its own, but all there are.
+    // The root role stores no permissions but is reported as having all of them.
     let roots = |role: &Role| (role.name == "root").then(|| ["READWRITE".to_owned(), String::new(), text(b"\0")]);
     let role = |role: &Role| (role.name.clone(), role.permissions.iter().map(told).chain(roots(role)).collect());
     Rights {
@@ -106,16 +108,17 @@ fn a_member_starts_on_what_etcd_wrote() {
                 _ => path.clone(),
             };
             let now = disk.bytes(&Path::new("d").join(&kept)).unwrap_or_else(|| panic!("{} is gone", kept.display()));
-            // A log goes on where its zeros begin.
+            // The WAL is appended to where its zeros begin.
             let used = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
             assert!(now.starts_with(&bytes[..used]), "{}: {}", case.name, path.display());
         }
-        // From now on it is a member like any other.
+        // The second startup is an ordinary one, without an import.
         check(case, &live_on(boot_in_memory(&disk, &stores).unwrap()));
     }
 }
 
-/// A layout of 3.6 is raised with the import where the cluster is of 3.7 already, and with the cluster otherwise.
+/// Storage version 3.6 is upgraded during the import if the cluster is already at 3.7, and otherwise when the cluster
+/// is upgraded.
 #[test]
 fn an_older_layout_is_raised_with_the_cluster() {
     for (name, layout) in [("version-3.6", Some("3.7.0")), ("cluster-3.6", Some("3.6.0"))] {
@@ -133,7 +136,7 @@ fn over_lmdb_it_is_the_same() {
             fs::create_dir_all(root.path().join(path).parent().unwrap()).unwrap();
             fs::write(root.path().join(path), bytes).unwrap();
         }
-        // What an earlier attempt left is in the way of nobody.
+        // Leftovers of an earlier attempt do not interfere.
         fs::create_dir_all(root.path().join("member/lmdb.tmp")).unwrap();
         fs::write(root.path().join("member/lmdb.tmp/data.mdb"), b"half a store").unwrap();
         for _ in 0..2 {
@@ -170,7 +173,7 @@ fn assert_untouched(case: &Case, disk: &MemoryDisk) {
     assert_eq!(names(disk, "d/member"), ["lock", "snap", "wal"]);
 }
 
-/// The failure of a start on a directory whose database was changed.
+/// Returns the startup error for a data directory whose database file was modified by `change`.
 fn failure(change: impl FnOnce(&mut Vec<u8>)) -> String {
     let mut case = Case::named("restored");
     change(case.files.get_mut(Path::new("member/snap/db")).unwrap());
@@ -197,7 +200,7 @@ fn a_database_that_is_none_is_named_with_place_and_cause() {
 
 type Tables = BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, Vec<u8>>>;
 
-/// A database with other rows.
+/// Returns a copy of `database` with its rows modified by `edit`.
 fn rewritten(database: Vec<u8>, edit: impl FnOnce(&mut Tables)) -> Vec<u8> {
     let (disk, path) = (MemoryDisk::new(), PathBuf::from("db"));
     disk.put(&path, database);
@@ -224,7 +227,7 @@ fn rewritten(database: Vec<u8>, edit: impl FnOnce(&mut Tables)) -> Vec<u8> {
     [file, pages].concat()
 }
 
-/// The failure of a start on a database with other rows.
+/// Returns the startup error for a database whose rows were modified by `edit`.
 fn failure_with_rows(edit: impl FnOnce(&mut Tables)) -> String {
     failure(|db| *db = rewritten(std::mem::take(db), edit))
 }
@@ -258,7 +261,8 @@ fn rows_that_make_no_member_of_ours_are_told() {
     assert_eq!(text, unfit("table authUsers has a name of 600 bytes, too long for this version"));
 }
 
-/// The log's newest mark names what the database does not have: it was to come from a file that another member had sent.
+/// The WAL's newest snapshot record is ahead of the database, whose state should have come from a snapshot file sent by
+/// another member.
 #[test]
 fn a_database_behind_the_logs_mark_is_refused() {
     let mut case = Case::named("restored");
@@ -270,7 +274,7 @@ fn a_database_behind_the_logs_mark_is_refused() {
     let error = |disk: &MemoryDisk| boot_in_memory(disk, &MemoryStores::default()).err().unwrap().to_string();
     assert_eq!(error(&disk), "d/member/snap/db: the store ends at index 0, before the log's newest mark at 1");
     assert_untouched(&case, &disk);
-    // Where it is, it counts, whatever the other one holds.
+    // If the received snapshot file exists, it is used regardless of the database's content.
     let sent = Path::new("d/member/snap/0000000000000001.snap.db");
     disk.put(sent, b"sent".to_vec());
     assert!(error(&disk).starts_with("d/member/snap/0000000000000001.snap.db is damaged at byte 0: "));
@@ -281,7 +285,7 @@ fn a_database_behind_the_logs_mark_is_refused() {
     assert_eq!(names(&disk, "d/member/snap").iter().filter(|name| name.starts_with("db")).count(), 1);
 }
 
-/// One of several goes on as that one: it has its vote, and waits for the others'.
+/// A member of a larger cluster keeps its place in it: it has one vote and waits for the others.
 #[test]
 fn a_member_of_several_is_one_of_several_and_a_removed_one_is_none() {
     let with_row = |table: &'static str, key: Vec<u8>, value: &'static str| {
@@ -311,7 +315,7 @@ fn a_member_of_several_is_one_of_several_and_a_removed_one_is_none() {
     assert_untouched(&case, &disk);
 }
 
-/// A cluster whose machines are replaced all the time has removed many.
+/// A cluster whose machines are replaced regularly accumulates many removed members.
 #[test]
 fn a_cluster_that_removed_thousands_is_imported() {
     let removed = |count: u64| {
@@ -346,7 +350,7 @@ fn a_failing_disk_ends_an_import_and_the_next_start_begins_again() {
     check(&case, &live_on(boot_in_memory(&disk, &MemoryStores::default()).unwrap()));
 }
 
-/// Whichever page is broken: told, or not part of what is read.
+/// A corrupt page is either reported or not part of the data that is read.
 #[test]
 fn a_broken_page_is_told_before_anything_is_named() {
     let pages = Case::named("restored").files[Path::new("member/snap/db")].len() / 4096;
@@ -380,7 +384,7 @@ fn an_etcd_that_runs_keeps_us_out() {
     assert_untouched(&case, &disk);
 }
 
-/// Between two starts of ours an etcd ran: the store is of an earlier state of the database.
+/// etcd ran between two detcd startups, so the imported store reflects an earlier state of the database.
 #[test]
 fn an_unfinished_import_of_an_earlier_state_is_not_finished() {
     let case = Case::named("restored");

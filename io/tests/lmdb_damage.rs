@@ -1,4 +1,5 @@
-//! An LMDB file that is cut anywhere, or whose meta pages lie: it is refused with the place, or it opens and can be read. Never a crash.
+//! Tests LMDB files that are truncated or have corrupt meta pages. Each must be rejected with the offset or be
+//! readable, and must never crash the process.
 #![allow(clippy::unwrap_used)]
 
 use std::fs;
@@ -15,12 +16,12 @@ use detcd_io::store::lmdb::Lmdb;
 use detcd_io::store::meta;
 use detcd_io::wal::fuzz::ready;
 
-/// Bytes of a page on the machines that the tests run on.
+/// Page size on the machines that run the tests.
 const PAGE_BYTES: usize = 4096;
-/// A page's header and the meta behind it.
+/// Size of a page header plus the meta record that follows it.
 const META_BYTES: usize = 16 + 136;
 
-/// The file of a store with rows in several tables, after some transactions.
+/// Returns the file of a store with rows in several tables, written in several transactions.
 fn sample() -> Vec<u8> {
     let directory = tempfile::tempdir().unwrap();
     let lmdb = Lmdb::open(directory.path()).unwrap();
@@ -33,13 +34,13 @@ fn sample() -> Vec<u8> {
     }
     drop(lmdb);
     let mut bytes = fs::read(directory.path().join("data.mdb")).unwrap();
-    // Without the room that was taken for later pages.
+    // Drop the preallocated space after the last page.
     let used = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1;
     bytes.truncate(used.next_multiple_of(PAGE_BYTES));
     bytes
 }
 
-/// Opens a file of these bytes and reads everything in it. `None`: it was refused with its name and a place.
+/// Opens a file with this content and counts its rows. Returns `None` if it is rejected.
 fn opened(directory: &Path, bytes: &[u8]) -> Option<usize> {
     fs::write(directory.join("data.mdb"), bytes).unwrap();
     let lmdb = match Lmdb::open(directory) {
@@ -55,7 +56,7 @@ fn opened(directory: &Path, bytes: &[u8]) -> Option<usize> {
     let mut rows = 0;
     for bucket in Bucket::ALL {
         let whole = Slice { bucket, start: Bound::Unbounded, end: Bound::Unbounded };
-        // Damage behind the metas may show here, as an error.
+        // Corruption beyond the meta pages may surface here as an error.
         let _ = lmdb.scan(whole, &mut |_, _| {
             rows += 1;
             Visit::More
@@ -88,7 +89,7 @@ fn a_meta_page_that_lies_is_refused_or_harmless() {
     let bytes = sample();
     let directory = tempfile::tempdir().unwrap();
     let (mut refused, mut harmless) = (0, 0);
-    // A sample, since each opening costs a sync: other bytes and other bits of each field in each page.
+    // Only a sample, because each open costs an fsync. It hits different bytes and bits of each field in both pages.
     for place in (0..META_BYTES).step_by(3).chain((PAGE_BYTES..PAGE_BYTES + META_BYTES).step_by(3)) {
         let mut lying = bytes.clone();
         lying[place] ^= [0xff, 0x01, 0x80][place / 3 % 3];
@@ -97,7 +98,7 @@ fn a_meta_page_that_lies_is_refused_or_harmless() {
             None => refused += 1,
         }
     }
-    // Most bytes carry nothing that opening needs: statistics, an address, the older of the two metas.
+    // Most bytes are not needed for opening: statistics, the map address, and the older meta page.
     assert!(refused > 10 && harmless > 10, "{refused} refused, {harmless} harmless");
 }
 
@@ -106,7 +107,7 @@ fn a_root_that_is_no_root_is_named() {
     let bytes = sample();
     let directory = tempfile::tempdir().unwrap();
     let number = |at: usize| u64::from_ne_bytes(bytes[at..at + 8].try_into().unwrap());
-    // The transaction says which meta counts; the main tree's root is the last of its record.
+    // The transaction ID selects the current meta page. The main tree's root is the last field of its record.
     let newest = if number(16 + 128) < number(PAGE_BYTES + 16 + 128) { PAGE_BYTES } else { 0 };
     let root = number(newest + 16 + 112);
     let mut lying = bytes.clone();
@@ -125,7 +126,7 @@ fn the_lock_file_is_there_to_its_last_byte() {
     let directory = tempfile::tempdir().unwrap();
     let _store = Lmdb::open(directory.path()).unwrap();
     let lock = fs::metadata(directory.path().join("lock.mdb")).unwrap();
-    // A hole in it would end the process, when LMDB writes to its map of it and the disk is full.
+    // With a hole in the file, LMDB's write through its memory map would kill the process on a full disk.
     assert!(lock.len() <= lock.blocks() * 512, "{} bytes in {} blocks", lock.len(), lock.blocks());
     assert_eq!(lock.len(), 128 + 64 * 512, "LMDB took the length that was given, and needs no more");
 }

@@ -1,4 +1,5 @@
-//! LMDB under the store's small trait does what a sorted map does: get, scan with every kind of bound, commit, and all of it after a reopen.
+//! Checks the LMDB backend against a sorted map: gets, scans with every kind of bound, and commits, also after
+//! reopening.
 #![allow(clippy::unwrap_used)]
 
 use std::ops::Bound;
@@ -17,15 +18,16 @@ use proptest::prelude::*;
 
 #[derive(Clone, Debug)]
 enum Act {
-    /// So many new rows, and changes of tables; no value removes.
+    /// The value sizes of new rows, and table changes. A missing value is a removal.
     Commit(Vec<usize>, Vec<(Bucket, Bytes, Option<Bytes>)>),
     Scan(Bucket, Bound<Bytes>, Bound<Bytes>, usize),
     ScanRows(Bound<u8>, Bound<u8>, usize),
     Get(Bucket, Bytes),
     Reopen,
-    /// From now on, a copy of what is there is held, and compared at the end.
+    /// Holds a frozen view of the current state, which is compared at the end.
     Freeze,
-    /// A copy in chunks of so many rows takes the store's place, with a batch after each chunk while there are any: new rows, and which old row goes.
+    /// Replaces the store with a copy made in chunks of this many rows. One of the batches is committed after each
+    /// chunk. Each gives a number of new rows and the index of an old row to remove.
     Defragment(usize, Vec<(usize, Option<usize>)>),
 }
 
@@ -33,7 +35,7 @@ fn bucket() -> impl Strategy<Value = Bucket> {
     prop::sample::select(vec![Bucket::Meta, Bucket::Cluster, Bucket::Members, Bucket::AuthUsers])
 }
 
-/// Few keys, short and long; up to the longest that LMDB takes.
+/// A few distinct keys, short and long, up to LMDB's maximum length.
 fn key() -> impl Strategy<Value = Bytes> {
     prop_oneof![
         6 => prop::sample::select(vec!["a", "ab", "b", "\0", "\u{7f}z", "c"]).prop_map(|key| Bytes::from_static(key.as_bytes())),
@@ -45,7 +47,7 @@ fn bound<T: Clone + std::fmt::Debug>(of: impl Strategy<Value = T> + Clone) -> im
     prop_oneof![of.clone().prop_map(Bound::Included), of.prop_map(Bound::Excluded), Just(Bound::Unbounded)]
 }
 
-/// A bound may be empty although no key is.
+/// Keys for scan bounds. Unlike a stored key, a bound may be empty.
 fn edge() -> impl Strategy<Value = Bytes> + Clone {
     prop::sample::select(vec!["", "a", "ab", "b", "bb", "\0", "c", "zz"])
         .prop_map(|key| Bytes::from_static(key.as_bytes()))
@@ -112,13 +114,12 @@ fn batch(main: &mut i64, index: u64, rows: &[usize], tables: &[(Bucket, Bytes, O
     batch
 }
 
-/// Both stores are given the batch.
 fn commit_both(lmdb: &Lmdb, memory: &MemoryBackend, batch: &Batch) {
     assert_eq!(ready(lmdb.commit(batch)).unwrap(), Committed::Done);
     assert_eq!(ready(memory.commit(batch)).unwrap(), Committed::Done);
 }
 
-/// Defragments LMDB with batches between the chunks.
+/// Defragments LMDB, committing `batches` between the chunks.
 fn defragment(
     lmdb: &Lmdb,
     memory: &MemoryBackend,

@@ -1,7 +1,7 @@
-//! What etcd's own code says between members, against ours, in both directions; then any bytes, cut anywhere.
+//! Checks that the peer protocol matches etcd's in both directions, and that arbitrary or truncated input is handled.
 //!
-//! `make corpus` writes `tests/golden/peer/`: every message of a long conversation of etcd's raft library, and two streams as etcd's transport wrote them. The fuzzer's function runs here too, over them
-//! and over whatever a fuzzer once found.
+//! `make corpus` writes `tests/golden/peer/`: every message of a long exchange in etcd's raft library, and two streams
+//! written by etcd's transport. The fuzz target also runs here, over these files and all past fuzzer findings.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
@@ -31,7 +31,7 @@ fn unhex(text: &str) -> Vec<u8> {
     (0..text.len()).step_by(2).map(byte).collect()
 }
 
-/// etcd's conversation: each message's kind and bytes.
+/// The type and bytes of each message that etcd exchanged.
 fn conversation() -> Vec<(String, Vec<u8>)> {
     let text = String::from_utf8(golden("messages.txt")).unwrap();
     let lines = text.lines().map(|line| line.split_once(' ').unwrap());
@@ -101,12 +101,12 @@ fn etcds_streams_are_read_and_written_to_the_byte() {
     }
 }
 
-/// The messages of one stream as its fuzzer's input.
+/// Encodes a golden stream as fuzzer input.
 fn seed(kind: Kind, name: &str) -> Vec<u8> {
     [&[u8::from(kind == Kind::Messages)][..], &golden(name)].concat()
 }
 
-/// The seed of this name is this input; `WRITE_SEEDS=1` writes it.
+/// Asserts that the named seed equals `input`. `WRITE_SEEDS=1` writes it.
 fn check_seed(name: &str, input: &[u8]) {
     let path = root().join("fuzz/seeds/peer").join(format!("etcd-{name}"));
     if std::env::var_os("WRITE_SEEDS").is_some() {
@@ -117,7 +117,8 @@ fn check_seed(name: &str, input: &[u8]) {
 
 #[test]
 fn the_fuzzers_function_holds_over_its_seeds() {
-    // The last one of each kind, of those that one member sends to the other if there are any: they come over the link.
+    // Use the last message of each type, preferring those from member 2 to member 1, which the fuzzed connection
+    // accepts.
     let over_link = |input: &Vec<u8>| {
         let Ok(Received::Message(Envelope { from, to, .. })) = codec::read(input.clone().into()) else { return false };
         (from, to) == (MemberId(2), MemberId(1))
@@ -129,7 +130,7 @@ fn the_fuzzers_function_holds_over_its_seeds() {
     for (kind, name) in [(Kind::Appends, "msgapp.stream"), (Kind::Messages, "message.stream")] {
         let input = seed(kind, name);
         check_seed(name, &input);
-        // Every place at which it can be cut, and every bit that can flip near its beginning.
+        // Truncate at every offset, and flip every bit near the start.
         for cut in 0..input.len() {
             let _ = listen(&input[..cut]);
         }
@@ -179,7 +180,7 @@ fn an_append_that_continues_says_little_else_it_is_whole() {
     assert_eq!(frames(&append(3, (0, 0), &[1, 3], 0)), 2);
     assert_eq!(frames(&append(3, (2, 3), &[], 2)), 1);
     assert_eq!(frames(&append(3, (2, 3), &[3, 3], 2)), 1);
-    // A repetition, an entry of an older term before it, a later term.
+    // Full frames are needed for a retransmission, a previous entry of an older term, or a higher term.
     assert_eq!(frames(&append(3, (2, 3), &[3], 2)), 2);
     assert_eq!(frames(&append(4, (3, 3), &[4], 2)), 2);
     assert_eq!(frames(&append(4, (4, 4), &[4], 2)), 1);
@@ -196,7 +197,7 @@ fn no_length_and_no_count_is_believed_before_the_bytes_are_there() {
     let count = |count: u64| [&begun[..], &[1], &count.to_be_bytes()].concat();
     assert!(matches!(giant(Kind::Appends, &count(u64::MAX)), Err(Malformed::TooLarge { what: "entries", .. })));
     assert_eq!(giant(Kind::Appends, &count(1000)), Ok(()));
-    // Entries of a frame share one bound.
+    // The entries of a frame share one size limit.
     let entry = [&count(3)[..], &(limits::FRAME_BYTES_MAX as u64 + 1).to_be_bytes()].concat();
     assert!(matches!(giant(Kind::Appends, &entry), Err(Malformed::TooLarge { what: "a frame", .. })));
     assert_eq!(giant(Kind::Appends, &[1]), Err(Malformed::NothingToContinue));
@@ -234,7 +235,7 @@ fn what_no_member_says_is_malformed_and_what_is_local_is_dropped() {
     assert_eq!(entries(3, vec![entry(0, 6, 1, b"")]), Err(Malformed::EntryTerm));
     assert_eq!(entries(3, vec![entry(1, 5, 1, b"")]), Err(Malformed::Entry(1, 0)));
     assert_eq!(entries(3, vec![entry(3, 5, 1, b"x")]), Err(Malformed::Entry(3, 1)));
-    // A proposal with a term, without entries, with an empty one.
+    // Invalid proposals: with a term, without entries, and with an empty entry.
     assert_eq!(read(base(2)), Err(Malformed::Term(5, 2)));
     let timeless = |kind, entries| read(Wire { term: None, entries, ..base(kind) });
     assert_eq!(timeless(2, vec![]), Err(Malformed::EntryCount(0, 2)));
@@ -264,7 +265,7 @@ fn what_no_member_says_is_malformed_and_what_is_local_is_dropped() {
     assert_eq!(read(base(24)), Ok(Received::Dropped(Dropped::UnknownKind(24))));
     assert_eq!(codec::read(Bytes::new()), Ok(Received::Dropped(Dropped::OfNobody(0))));
     assert_eq!(codec::read(Bytes::from_static(&[8, 8])), Ok(Received::LinkHeartbeat));
-    // Members before 3.7 write every field of a sign of life.
+    // Members before 3.7 write every field of a link heartbeat.
     let old = Wire { to: Some(0), from: Some(0), term: Some(0), reject: Some(false), ..base(8) };
     assert_eq!(read(old), Ok(Received::LinkHeartbeat));
 }
@@ -285,7 +286,7 @@ fn a_connection_speaks_for_one_member_only() {
 }
 
 prop_compose! {
-    /// Appends as leaders of rising terms send them: some continue, some repeat, some jump.
+    /// Appends from leaders of increasing terms. Some continue the previous one, some repeat entries, and some jump.
     fn appends()(steps in vec((0u64..3, 0u64..4, 0usize..5, any::<u8>()), 1..20)) -> Vec<Message> {
         let (mut term, mut last) = (1, (0, 0));
         let mut messages = Vec::new();
@@ -321,7 +322,7 @@ proptest! {
     #[test]
     fn any_bytes_end_well(bytes in vec(any::<u8>(), 0..300), start in 0usize..2000) {
         let _ = listen(&bytes);
-        // The same behind a sound beginning.
+        // The same bytes after a valid prefix.
         for (kind, name) in [(Kind::Appends, "msgapp.stream"), (Kind::Messages, "message.stream")] {
             let mut input = seed(kind, name);
             input.truncate(start);

@@ -1,4 +1,4 @@
-//! The machine's own disk: the same calls as in memory, and locks that other processes see.
+//! Tests `RealDisk`: the same operations as the in-memory disk, plus locks that other processes can see.
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;
@@ -78,7 +78,7 @@ fn room_that_was_never_written_holds_no_data() {
     ready(file.sync_all()).unwrap();
     let mut bytes = vec![0; 128 << 10];
     for part in 0..4 {
-        // Read in order, so that the system reads ahead.
+        // Read sequentially to trigger the kernel's readahead.
         ready(file.read_at(&mut bytes, part * (128 << 10))).unwrap();
     }
     let (mut place, mut found, mut read_bytes) = (1, Vec::new(), 0);
@@ -92,7 +92,7 @@ fn room_that_was_never_written_holds_no_data() {
             place += read as u64;
             read_bytes += read as u64;
         }
-        // A file system that does not know takes all of it for data.
+        // A file system that cannot report holes treats the whole file as data.
         assert!(data.end == u64::MAX || read_bytes < ROOM_BYTES / 4, "room that was only read counts as data");
         if data.end == u64::MAX {
             break;
@@ -126,7 +126,7 @@ fn files_are_written_whole_and_read_within_a_bound() {
     assert!(!ready(exists(&RealDisk::default(), Path::new("/no/such/file"))).unwrap());
 }
 
-/// A device cannot be synced, and a place that is not there neither: whoever does not try is not told so.
+/// Syncing a device or a missing directory fails, so success shows that the fsync was skipped.
 #[test]
 fn nothing_is_synced_where_that_is_left_out() {
     for skips_fsync in [false, true] {

@@ -1,4 +1,5 @@
-//! The corpus of the `snapshot` fuzz target: stores of the real etcd as a leader sends them, whole, cut, changed, and over a disk that fails.
+//! Runs the `snapshot` fuzz target on etcd's stores as a leader sends them: intact, truncated, corrupted, and with a
+//! failing disk.
 #![allow(clippy::unwrap_used)]
 
 use std::fs;
@@ -10,7 +11,7 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
 }
 
-/// A body of this store, behind the byte of choices.
+/// Fuzzer input: the options byte, followed by the request body for the named store.
 fn input(choices: u8, name: &str) -> Vec<u8> {
     input_of(choices, &format!("tests/golden/etcd/{name}/member/snap/db"))
 }
@@ -19,13 +20,13 @@ fn input_of(choices: u8, database: &str) -> Vec<u8> {
     [&[choices][..], &body(&fs::read(root().join(database)).unwrap())].concat()
 }
 
-/// The same as rows.
+/// Like `input`, but with the store encoded as a row stream.
 fn rows(choices: u8, name: &str) -> Vec<u8> {
     let database = fs::read(root().join(format!("tests/golden/etcd/{name}/member/snap/db"))).unwrap();
     [&[choices][..], &rows_of(&database)].concat()
 }
 
-/// Whole, and with each trouble, in small steps and large ones.
+/// Covers the intact input and each injected fault, with small and large chunks.
 #[test]
 fn a_store_of_etcd_is_taken_over_unless_something_goes_wrong() {
     for name in ["young", "restored", "version-3.6", "unfinished-compaction", "learner"] {

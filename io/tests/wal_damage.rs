@@ -1,5 +1,7 @@
-//! Bytes that are lost or changed, at every place of a small log: what is read is a prefix of what was written, or an error that names the
-//! file and a place before the damage. Nothing panics, and nothing is wiped without a copy.
+//! Truncates or corrupts a small WAL at every offset.
+//!
+//! Reading must yield a prefix of what was written, or an error that names the file and an offset before the
+//! corruption. It must never panic or wipe data without a backup.
 #![allow(clippy::unwrap_used)]
 
 mod twin;
@@ -29,7 +31,7 @@ fn file() -> PathBuf {
     dir().join("0000000000000000-0000000000000000.wal")
 }
 
-/// The bytes of a log of one file with all kinds of records, some of them longer than a sector.
+/// Returns a one-segment WAL with every type of record, some longer than a sector.
 fn sample() -> Vec<u8> {
     let disk = MemoryDisk::new();
     let metadata = Metadata { member: MemberId(u64::MAX), cluster: 5 };
@@ -44,7 +46,7 @@ fn sample() -> Vec<u8> {
     disk.bytes(&file()).unwrap()
 }
 
-/// A log that holds only this file.
+/// Returns a disk whose WAL has one segment with this content.
 fn disk_with(bytes: &[u8]) -> MemoryDisk {
     let disk = MemoryDisk::new();
     disk.put(&file(), bytes.to_vec());
@@ -55,7 +57,7 @@ fn open(disk: &MemoryDisk) -> Result<Recovered, WalError> {
     ready(Wal::open_repairing(disk.clone(), options(), LogPosition::ZERO, None)).map(|(_, recovered)| recovered)
 }
 
-/// How many of the records were read, at least; `None` if it is no prefix at all.
+/// The largest number of records whose replay yields `recovered`, or `None` if no prefix does.
 fn prefix(frames: &[Frame], recovered: &Recovered) -> Option<usize> {
     (0..=frames.len()).rev().find(|count| {
         let (hard_state, entries) = replay(&frames[..*count], 0);
@@ -63,7 +65,7 @@ fn prefix(frames: &[Frame], recovered: &Recovered) -> Option<usize> {
     })
 }
 
-/// The promise, for a log whose first changed byte is at `place`.
+/// Checks the invariant for a WAL whose first modified byte is at `corrupt_offset`.
 fn check(sound: &[Frame], damaged: &[u8], place: usize) {
     let disk = disk_with(damaged);
     let intact = sound.iter().take_while(|frame| frame.end <= place).count();
@@ -71,7 +73,7 @@ fn check(sound: &[Frame], damaged: &[u8], place: usize) {
         Ok(recovered) => {
             let read = prefix(sound, &recovered);
             assert!(read.is_some_and(|read| intact <= read), "no prefix after damage at {place}");
-            // The tail may have grown by the zeros that make its last frame head whole.
+            // The tail may have been extended with zeros to complete its last frame header.
             let kept = disk.bytes(&file()).unwrap();
             let was_cut = !kept.starts_with(damaged) || kept[damaged.len()..].iter().any(|byte| *byte != 0);
             let copies = ready(disk.list(dir())).unwrap().len() - 1;
@@ -80,7 +82,8 @@ fn check(sound: &[Frame], damaged: &[u8], place: usize) {
         }
         Err(WalError::Damaged(DecodeError { file: named, offset, kind })) => {
             assert_eq!(named, file());
-            // The head's checksum is taken on trust and contradicted by the next record.
+            // The checksum in the segment's CRC record is trusted, so its corruption is detected only at the next
+            // record.
             assert!(offset <= sound[intact].end as u64, "{kind} at {offset} after damage at {place}");
             assert!(
                 intact == 0 || sound[intact - 1].end as u64 <= offset,
@@ -112,7 +115,7 @@ fn a_changed_byte_anywhere() {
     }
 }
 
-/// Where the store has gone beyond a place, nothing there passes for a write that a crash cut off.
+/// Corruption below the store's applied index is never mistaken for a torn write.
 #[test]
 fn a_changed_byte_below_what_the_store_has_is_refused() {
     let bytes = sample();
@@ -140,7 +143,7 @@ fn a_changed_byte_below_what_the_store_has_is_refused() {
         }
     }
     assert!(refused > bytes.len() / 2, "only {refused} were refused");
-    // Another member's store says nothing about this log.
+    // Another member's applied index does not constrain this WAL.
     let other = Some(AppliedFloor { member: MemberId(1), applied });
     assert!(ready(Wal::open_repairing(disk_with(&bytes[..300]), options(), LogPosition::ZERO, other)).is_ok());
 }

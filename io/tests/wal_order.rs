@@ -1,5 +1,7 @@
-//! What reaches the disk in which order: a file's bytes before the name that promises them, a name before what relies on it, a copy before a
-//! cut. A power cut between any two calls loses nothing then.
+//! Tests the order of the WAL's disk operations, which makes a power loss between any two calls safe.
+//!
+//! A file's content is synced before it is renamed into place, a name before anything relies on it, and a backup before
+//! a truncation.
 #![allow(clippy::unwrap_used)]
 
 mod recording;
@@ -66,7 +68,7 @@ fn the_next_file_is_durable_before_it_is_written_to() {
     ready(wal.cut_if_full()).unwrap();
     wal.append(&write(2, 5));
     ready(wal.sync()).unwrap();
-    // A file keeps the name it was opened under, here: what is renamed is still called 0.tmp.
+    // The recorder reports the name under which a file was opened, so the renamed segment is still called 0.tmp.
     assert_eq!(
         disk.calls(),
         [
@@ -121,7 +123,7 @@ fn a_copy_is_durable_before_anything_is_cut() {
     assert_eq!(disk.calls(), copied(&format!("{FIRST}.broken"), &["cut", "sync"]));
     assert_eq!(disk.memory.bytes(Path::new(&format!("{FIRST}.broken"))), Some(torn));
 
-    // What lies behind the end is wiped in the same order.
+    // Data after the end of the WAL is wiped in the same order.
     let mut garbage = bytes;
     garbage[end + 100] = 1;
     disk.memory.put(Path::new(FIRST), garbage);

@@ -1,4 +1,5 @@
-//! Random histories: what the log gives back is what a slow twin reads from its files, and what a list in memory remembers.
+//! Runs random histories against the WAL. Recovery must match both a reference reader of its files and an in-memory
+//! model.
 #![allow(clippy::unwrap_used)]
 
 mod twin;
@@ -17,7 +18,7 @@ use detcd_proto::raftpb;
 
 #[derive(Clone, Debug)]
 enum Op {
-    /// New entries, beginning so many places before the end.
+    /// Appends new entries, starting `back` entries before the end of the log.
     Append {
         back: u64,
         lengths: Vec<usize>,
@@ -36,7 +37,7 @@ fn op() -> impl Strategy<Value = Op> {
     prop_oneof![
         6 => (0_u64..3, prop::collection::vec(0_usize..400, 1..4), kind).prop_map(|(back, mut lengths, kind)| {
             if kind != EntryKind::Normal {
-                // A membership change has a body: one without is never written, and is refused when read.
+                // A membership change needs a payload. One without is never written and is rejected when read.
                 lengths.iter_mut().for_each(|length| *length = (*length).max(1));
             }
             Op::Append { back, lengths, kind }
@@ -48,7 +49,7 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// What the log should hold.
+/// The expected content of the WAL.
 #[derive(Default)]
 struct Model {
     entries: Vec<Entry>,
@@ -60,7 +61,7 @@ impl Model {
     fn write(&mut self, op: &Op) -> Option<Write> {
         match op {
             Op::Append { back, lengths, kind } => {
-                // What is committed is never overwritten.
+                // Committed entries are never overwritten.
                 let first = (self.entries.len() as u64).saturating_sub(*back).max(self.state.commit.0) + 1;
                 self.state.term = self.state.term.next();
                 self.entries.truncate(first as usize - 1);
@@ -90,7 +91,7 @@ impl Model {
         }
     }
 
-    /// The mark at the commit index, if it is a new one.
+    /// The snapshot record at the commit index, if that is newer than the last one.
     fn new_mark(&mut self) -> Option<SnapshotRecord> {
         let index = self.state.commit;
         if index <= self.mark.index {

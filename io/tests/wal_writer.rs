@@ -1,4 +1,4 @@
-//! The active part of the log: grouping, counting, room, and the end after a failure.
+//! Tests for the WAL writer: group commit, write counts, a full disk, and shutdown after a failure.
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;
@@ -32,7 +32,7 @@ fn batch(indexes: std::ops::RangeInclusive<u64>) -> Batch {
     Batch { writes: indexes.map(write).collect(), mark: None }
 }
 
-/// Hands all batches in, lets the writer run to its end, and gives its reports as text.
+/// Queues all batches, runs the writer to completion, and returns its reports as text.
 fn run(wal: Wal<MemoryDisk>, batches: Vec<Batch>) -> Vec<String> {
     let (batch_sender, batch_receiver) = mpsc::channel(100);
     let (report_sender, mut report_receiver) = mpsc::channel(100);
@@ -89,7 +89,7 @@ fn a_failed_sync_is_the_last_thing_the_log_does() {
 fn a_failure_before_the_first_batch_is_the_last_thing_too() {
     let disk = MemoryDisk::new();
     let wal = new_log(&disk);
-    // In the place of the file that is made ahead of need.
+    // A directory at the path of the preallocated segment makes creating it fail.
     ready(disk.create_dir_all(&dir().join("0.tmp"))).unwrap();
     assert_eq!(run(wal, vec![batch(1..=3)]), ["failed create"]);
     assert!(ready(read(&disk, dir(), LogPosition::ZERO)).unwrap().entries.is_empty());

@@ -1,4 +1,6 @@
-//! prost for tonic, with small buffers. tonic would take 8 KiB for every request and as much for its answer, and most have a few hundred bytes.
+//! A prost codec for tonic with small buffers.
+//!
+//! tonic allocates 8 KiB for every request and every response, but most messages are a few hundred bytes.
 
 use std::marker::PhantomData;
 
@@ -7,12 +9,12 @@ use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, EncodeBuf, Encoder};
 use tonic_prost::ProstDecoder;
 
-/// What a buffer begins with.
+/// Initial buffer capacity.
 const BUFFER_BYTES: usize = 512;
-/// Messages of a stream that leave together: tonic's own measure.
+/// Stream messages are batched up to this size before they are yielded. Same as tonic's default.
 const GATHERED_BYTES: usize = 32 << 10;
 
-/// Sends `T` and receives `U`.
+/// Encodes `T` and decodes `U`.
 #[derive(Debug)]
 pub(crate) struct SmallBuffers<T, U>(PhantomData<(T, U)>);
 
@@ -42,7 +44,7 @@ impl<T: Message, U> Encoder for SmallBuffers<T, U> {
     type Error = Status;
 
     fn encode(&mut self, message: T, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        // At once, and not by doubling.
+        // Allocate once instead of growing by doubling.
         buffer.reserve(message.encoded_len());
         message.encode_raw(buffer);
         Ok(())

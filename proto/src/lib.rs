@@ -1,8 +1,10 @@
-//! The wire: every message and service of etcd 3.7, generated from our own .proto files.
+//! Every message and service of etcd 3.7, generated from this crate's .proto files.
 //!
-//! One module per etcd package, named as on the wire, [`detcdpb`] for what only detcd has, and [`otlp`] for traces. Nothing here decides anything; texts, checks and conversions live with their users.
-//! All bytes fields are [`bytes::Bytes`]: a key is a slice of the buffer it arrived in. proto2 messages (the log's own) keep presence,
-//! because etcd writes explicit zeros and its files are compatible to the byte.
+//! There is one module per etcd protobuf package, plus [`detcdpb`] for detcd's extensions and [`otlp`] for traces. This
+//! crate has no logic: error texts, validation and conversions live with their users.
+//!
+//! All bytes fields are [`bytes::Bytes`], so a key is a slice of the buffer it arrived in. proto2 messages (those of
+//! the WAL) track field presence, because etcd writes explicit zeros and the files must be byte-compatible.
 
 #[cfg(not(madsim))]
 mod codec;

@@ -1,55 +1,53 @@
-//! The fields of the messages that clients send and get, for who translates them to other forms without knowing each type.
+//! Reflection tables for client-facing messages, used to transcode them without knowing each type.
 //!
 //! The tables are generated from the same descriptors as the types (`proto/build.rs`), so both have the same fields.
 
-/// One method of a service.
+/// A gRPC method.
 #[derive(Debug)]
 pub struct Method {
-    /// Its path as gRPC has it: `/etcdserverpb.KV/Put`.
+    /// The gRPC path, such as `/etcdserverpb.KV/Put`.
     pub path: &'static str,
-    /// What it takes.
+    /// The request type.
     pub input: &'static Message,
-    /// What it gives.
+    /// The response type.
     pub output: &'static Message,
-    /// Whether it takes any number of messages.
+    /// Whether the method is client-streaming.
     pub takes_stream: bool,
-    /// Whether it gives any number of messages.
+    /// Whether the method is server-streaming.
     pub gives_stream: bool,
 }
 
-/// One type of messages.
+/// A protobuf message type.
 pub struct Message {
-    /// Its full name: `etcdserverpb.PutRequest`.
+    /// The fully qualified name, such as `etcdserverpb.PutRequest`.
     pub name: &'static str,
     /// In the order of the .proto file.
     pub fields: &'static [Field],
 }
 
-/// A message may contain itself, so only its name is told.
+/// Prints only the name, because messages can be recursive.
 impl std::fmt::Debug for Message {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.write_str(self.name)
     }
 }
 
-/// One field.
+/// A field of a protobuf message.
 #[derive(Debug)]
 pub struct Field {
-    /// Its name in the .proto file: `range_end`.
+    /// The name in the .proto file, such as `range_end`.
     pub name: &'static str,
-    /// Its other name in JSON: `rangeEnd`.
+    /// The JSON name, such as `rangeEnd`.
     pub json_name: &'static str,
-    /// Its number on the wire.
+    /// The field number.
     pub number: u32,
-    /// What it holds.
     pub kind: Kind,
-    /// Whether it may be there more than once.
     pub is_repeated: bool,
-    /// The full name of the group of which only one field can be set.
+    /// The fully qualified name of the containing `oneof`, if any.
     pub oneof: Option<&'static str>,
 }
 
-/// What a field holds.
+/// The type of a field.
 #[derive(Clone, Copy, Debug)]
 pub enum Kind {
     /// `bool`
@@ -66,9 +64,9 @@ pub enum Kind {
     Text,
     /// `bytes`
     Bytes,
-    /// One of these names, with their numbers.
+    /// An enum, with the names and numbers of its values.
     Enum(&'static [(&'static str, i32)]),
-    /// Another message.
+    /// A nested message.
     Message(&'static Message),
 }
 

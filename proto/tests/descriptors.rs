@@ -1,6 +1,7 @@
-//! The compiled descriptors against the golden tables: every message, field number, type, label, oneof, enum value and method of etcd 3.7.
+//! Checks the compiled descriptors against golden tables of etcd 3.7's messages, fields, enum values and methods.
 //!
-//! The tables were made from the reference, not from the .proto files, so a slip in a .proto file shows here.
+//! The tables were generated from etcd, not from this crate's .proto files, so they catch mistakes in those files. For
+//! a field, the number, type, label and oneof are compared.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;

@@ -1,12 +1,13 @@
-//! Who a client is by the certificate with which it connected.
+//! The identity of a client according to its TLS certificate.
 //!
-//! Invariant: it is among a request's extensions only if an authority that the operator named has signed the certificate, and `--client-cert-auth` asks for it: as in etcd, only then the name stands for a user.
+//! Invariant: a request has this extension only if a trusted CA signed the certificate and `--client-cert-auth` is set.
+//! As in etcd, only then does the common name identify a user.
 
 use std::sync::Arc;
 
-/// The certificate of a client that was verified.
+/// A verified client certificate.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct ClientCertificate {
-    /// The common name of its subject; empty if it has none.
+    /// The subject's common name; empty if it has none.
     pub common_name: Arc<str>,
 }

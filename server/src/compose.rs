@@ -1,4 +1,6 @@
-//! The parts of a member and the queues between them. Nothing runs yet: [`life`](crate::life) lets them run, on the threads or tasks of whoever calls it.
+//! Builds a member's components and the channels between them.
+//!
+//! Nothing is started here: [`life`](crate::life) runs the components on threads or tasks that its caller provides.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,48 +37,46 @@ use crate::config::Config;
 use crate::context::{ContextParts, Identity, MaintenanceHandles, Network, RequestLimits, ServerContext};
 use crate::watch::{self, Fanout};
 
-/// What etcd adds to the limit of a request where it cuts watch responses.
+/// What etcd adds to the request size limit to get the size at which watch responses are fragmented.
 const FRAGMENT_OVERHEAD_BYTES: usize = 512 * 1024;
-/// Log files that stay at least, whatever was asked.
+/// The minimum number of WAL segments retained, regardless of the configuration.
 const WALS_LEAST: usize = 2;
-/// The committer's queue: at most one job of each kind waits.
+/// The capacity of the committer's queue. At most one job of each kind is pending.
 const JOBS_MAX: usize = 4;
 
-/// A member in parts.
+/// The components of a member, connected but not yet running.
 pub struct Assembled<D: Disk, B: Backend> {
     /// Owns the engine. Runs on the gRPC runtime.
     pub driver: Driver<B>,
-    /// Writes the log. Blocks.
+    /// Writes the WAL. Blocks.
     pub writer: Writer<D>,
     /// Writes the store. Blocks.
     pub committer: Committer<B, D>,
-    /// Carry whole stores away and in.
     pub snapshot_workers: SnapshotWorkers<D, B>,
-    /// Removes what compactions leave behind. Runs on the gRPC runtime.
+    /// Deletes compacted revisions from the store. Runs on the gRPC runtime.
     pub compactor: Compactor<B>,
-    /// Tells watchers what happens. Runs on the gRPC runtime.
+    /// Sends events to watchers. Runs on the gRPC runtime.
     pub fanout: Fanout<B>,
-    /// Keeps the leases. Ends after the driver.
+    /// Manages leases. Exits after the driver.
     pub lessor: LessorTask<B>,
-    /// What the services share.
+    /// The state shared by the services.
     pub member: ServerContext<B>,
-    /// Ends the driver when it is sent to or dropped; the writer and the committer end after it.
+    /// Sending on it or dropping it stops the driver. The WAL writer and the committer exit after the driver.
     pub stop: oneshot::Sender<()>,
-    /// Failures of the machine that a service met.
+    /// Fatal local errors reported by services.
     pub faults: mpsc::Receiver<Fault>,
-    /// What the parts that write count.
     pub written: DiskStats,
-    /// The data directory is this process's while it lives.
+    /// The lock on the data directory, held until this is dropped.
     pub claim: DataDirLock<D::File>,
 }
 
-/// The parts that bring lagging members up to date, mostly with whole stores.
+/// The workers that catch up lagging members, mostly with snapshots.
 pub struct SnapshotWorkers<D: Disk, B: Backend> {
-    /// Copies the store for those who take it away. Blocks.
+    /// Copies the store for snapshots and backups. Blocks.
     pub copier: Copier<B, D>,
-    /// Makes stores of what leaders send. Blocks.
+    /// Installs snapshots received from the leader. Blocks.
     pub installer: Installer<B, D>,
-    /// Has copies made for members that need them. Runs on the gRPC runtime.
+    /// Requests snapshots for members that need one. Runs on the gRPC runtime.
     pub snapshot_sender: SnapshotSender,
     /// Reads evicted entries from the WAL. Blocks.
     pub entry_reader: EntryReadWorker<D>,
@@ -89,32 +89,30 @@ struct SnapshotWorkerQueues {
     carried: mpsc::Sender<SnapshotEvent>,
 }
 
-/// What the parts that write to the disk count.
+/// Statistics of the components that write to disk.
 #[derive(Clone, Debug)]
 pub struct DiskStats {
-    /// The log writer's.
     pub log: Arc<LogStats>,
-    /// The committer's.
     pub commits: Arc<CommitStats>,
-    /// Whether what they write is not synced.
+    /// Whether fsync is disabled (`--unsafe-no-fsync`).
     pub skips_fsync: bool,
 }
 
-/// What a member is given besides its configuration and what boot made.
+/// A member's dependencies, apart from its configuration and the result of boot.
 pub struct Surroundings {
-    /// Where delays are drawn.
+    /// The source of randomness, for example for timer jitter.
     pub entropy: Entropy,
-    /// What the wall clock shows: request ids begin there.
+    /// The wall-clock time in milliseconds, which seeds request IDs.
     pub wall_millis: u64,
-    /// Its line to other members.
+    /// The Raft transport to other members.
     pub peers: Peers,
-    /// What asks other members' services.
+    /// The client for peer requests outside Raft.
     pub forward: Arc<dyn MemberClient>,
     /// The memory budget, which the peer transport shares.
     pub memory: MemoryBudget,
 }
 
-/// Puts a member together from what boot made.
+/// Assembles a member from the result of boot.
 #[must_use]
 pub fn assemble<D: Disk, B: Backend>(
     booted: Booted<D, B>,
@@ -189,7 +187,7 @@ pub fn assemble<D: Disk, B: Backend>(
 fn worker_queues() -> (SnapshotQueues, SnapshotWorkerQueues) {
     let (wanted, wants) = mpsc::channel(limits::SHIPMENTS_MAX);
     let (installs, jobs) = mpsc::channel(limits::INSTALLS_MAX);
-    // Room for one of each. Whoever has two in it keeps the other waiting until the driver has taken one.
+    // One slot per sending worker. A worker that fills both blocks the other until the driver receives an event.
     let (carrier, carried) = mpsc::channel(2);
     let carrying = SnapshotWorkerQueues { wanted: wants, installs: jobs, carried: carrier };
     (SnapshotQueues { wanted, installs, carried }, carrying)
@@ -258,7 +256,7 @@ const fn watching(config: &Config) -> watch::Settings {
     }
 }
 
-/// How a member of this configuration treats leases.
+/// The lease settings for this configuration.
 #[must_use]
 pub fn lease_rules(config: &Config) -> LeaseSettings {
     LeaseSettings::new(config.raft.heartbeat, config.raft.election_ticks)

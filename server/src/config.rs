@@ -1,10 +1,14 @@
-//! The configuration: complete, checked, and the same whichever source it came from.
+//! The server configuration: complete, validated, and independent of the source it came from.
 //!
-//! Invariant: a [`Config`] that exists has passed every check that can be made without touching the disk, and has no field that
-//! still means "the default, to be found later". Reading it has no effects: warnings are returned as lines, errors as values.
+//! Invariant: a [`Config`] has passed every check that does not need the disk, and all its defaults are resolved.
+//! Reading it has no side effects: warnings are returned as log lines and errors as values.
 //!
-//! Reading order: this file, [`mod@read`] (from sources to a value), [`validate`] (etcd's rules and texts), [`logging`] (those of the log), [`tls`] (those of certificates), [`discovery`], [`features`] (feature gates), [`build`] (values into this
-//! shape, and what is refused because it is not offered), [`refused`] (errors and how they end).
+//! - [`mod@read`]: merges flags, environment variables and the config file
+//! - [`validate`]: etcd's validation rules and error texts
+//! - [`logging`], [`tls`], [`discovery`]: the options of each area
+//! - [`features`]: feature gates
+//! - [`build`]: converts flag values into a `Config`, and rejects unsupported options
+//! - [`refused`]: configuration errors and their exit codes
 
 pub mod build;
 pub mod discovery;
@@ -40,250 +44,227 @@ pub use read::{read, read_bytes};
 pub use refused::Refused;
 pub use tls::Tls;
 
-/// Everything a start needs to know from its operator.
+/// Everything that the operator configures for a member.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Config {
-    /// Which member of which cluster.
+    /// The member's identity and cluster bootstrap options.
     pub asked: StartOptions,
-    /// Directories and what is kept in them.
     pub data: Data,
-    /// Addresses.
     pub urls: Urls,
-    /// How sockets are set up.
     pub sockets: Sockets,
-    /// Time and votes.
     pub raft: Raft,
-    /// What a client may ask for.
     pub limits: Limits,
-    /// How the store gathers writes.
     pub store: Store,
-    /// How watchers are served.
     pub watch: Watch,
-    /// Log lines.
     pub logging: Logging,
-    /// What takes long enough to be told.
     pub warnings: Warnings,
-    /// How clients are known.
     pub auth: Auth,
-    /// What was switched on.
     pub features: Features,
 }
 
-/// Directories and what is kept in them.
+/// Data directories and file retention.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Data {
-    /// The data directory and the log's.
+    /// The data directory and the WAL directory.
     pub places: MemberPaths,
     /// Whether a graceful shutdown leaves a database that etcd opens in place.
     pub exports_on_stop: bool,
-    /// Committed entries between two snapshot files.
+    /// The number of applied entries between snapshots.
     pub snapshot_entries: u64,
-    /// Entries kept in memory for slow members.
+    /// The number of entries retained for slow followers to catch up.
     pub catch_up_entries: u64,
-    /// Log segments kept; 0 for all.
+    /// The number of WAL segments to retain; 0 is unlimited.
     pub wals_max: u64,
-    /// Snapshot files kept; 0 for all.
+    /// The number of snapshot files to retain; 0 is unlimited.
     pub snapshots_max: u64,
-    /// Whether writes are never flushed to the disk: a crash of the machine loses some that were acknowledged.
+    /// Disables fsync. A machine crash can then lose acknowledged writes.
     pub unsafe_no_fsync: bool,
 }
 
-/// Addresses. Every list is sorted and has each URL once.
+/// Listen and advertise URLs. Every list is sorted and deduplicated.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Urls {
-    /// Where members are served.
     pub listen_peer: Vec<Url>,
-    /// Where clients are served.
     pub listen_client: Vec<Url>,
-    /// Where they get HTTP, if anywhere apart from gRPC.
+    /// If not empty, HTTP is served here instead of on the gRPC listeners.
     pub listen_client_http: Vec<Url>,
-    /// Where only metrics and health are served.
+    /// Listeners that serve only metrics and health.
     pub listen_metrics: Vec<Url>,
-    /// What members are told.
     pub advertise_peer: Vec<Url>,
-    /// What clients are told.
     pub advertise_client: Vec<Url>,
-    /// Where the other founders are found, if they were not listed.
+    /// The discovery service that finds the other initial members, if they are not listed.
     pub discovery: Option<discovery::Discovery>,
 }
 
-/// How sockets are set up.
+/// Socket and TLS options.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Sockets {
     /// `SO_REUSEPORT`: several processes may listen on one address.
     pub reuse_port: bool,
-    /// `SO_REUSEADDR`: an address may be taken while connections of its last owner are still ending.
+    /// `SO_REUSEADDR`: an address can be bound while connections of its previous owner are still closing.
     pub reuse_address: bool,
-    /// Certificates, and who may connect.
     pub tls: Tls,
-    /// From where other members are called; `None`: as the system chooses.
+    /// The source address for peer connections. With `None`, the OS chooses.
     pub local_address: Option<IpAddr>,
 }
 
-/// When a client's connection is pinged, when it is given up, and how often the client may ping. None is ever zero.
+/// gRPC keepalive settings for client connections. All durations are non-zero.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Keepalive {
-    /// The time without a word from the client before a ping.
+    /// The idle time after which the server pings the client.
     pub interval: Duration,
-    /// The time that the answer to a ping may take.
+    /// How long to wait for the ping response before closing the connection.
     pub timeout: Duration,
-    /// The least time between two pings of a client that has a request open.
+    /// The minimum interval between pings from a client with an open request.
     pub client_interval: Duration,
 }
 
-/// What takes longer than this is told in the log.
+/// Thresholds for logging slow requests, and the metrics level.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Warnings {
-    /// Applying a request, or reading for one.
+    /// The threshold for applying a request or executing a read.
     pub apply: Duration,
-    /// A whole request with one answer.
+    /// The threshold for a whole unary request.
     pub unary_request: Duration,
-    /// Whether metrics tell how long requests of each method take.
+    /// Whether per-method request latency metrics are exported.
     pub extensive_metrics: bool,
 }
 
-/// How clients are known while authentication is on.
+/// Settings that apply while authentication is enabled.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Auth {
-    /// What kind of tokens they get.
     pub tokens: TokenKind,
-    /// How long a simple token lives that nobody uses.
+    /// How long an unused simple token stays valid.
     pub token_ttl: Duration,
-    /// Hashing a password takes two to the power of this steps.
+    /// The base-2 logarithm of the number of bcrypt rounds.
     pub bcrypt_cost: u32,
 }
 
-/// Time and votes.
+/// Raft timing and election settings.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Raft {
-    /// Between two heartbeats: one tick.
+    /// The heartbeat interval, which is one tick.
     pub heartbeat: Duration,
-    /// The shortest wait for a leader.
+    /// The minimum election timeout.
     pub election: Duration,
-    /// The same in ticks, rounded down.
+    /// The election timeout in ticks, rounded down.
     pub election_ticks: u64,
-    /// Whether a member asks before it stands for election.
+    /// Whether a member runs a pre-vote before it campaigns.
     pub pre_vote: bool,
-    /// Whether the first wait for a leader after a start is shortened.
+    /// Whether the first election timeout after a start is shortened.
     pub initial_election_tick_advance: bool,
-    /// When a connection between members is given up.
     pub timeouts: PeerTimeouts,
 }
 
-/// How long a connection between members may stand still.
+/// How long a peer connection may stall before it is closed.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct PeerTimeouts {
-    /// While something is to arrive.
     pub read: Duration,
-    /// While something is to leave.
     pub write: Duration,
 }
 
 impl PeerTimeouts {
-    /// The default. Less is raised to it, as in etcd.
+    /// The default and the minimum. Lower values are raised to it, as in etcd.
     pub const LEAST: Self = Self { read: Duration::from_secs(5), write: Duration::from_secs(5) };
 }
 
-/// What a client may ask for.
+/// Limits on clients and their requests.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Limits {
-    /// Whether changes of the membership that endanger the majority are refused.
+    /// Whether membership changes that risk quorum loss are rejected.
     pub strict_reconfig: bool,
-    /// Operations of one transaction.
+    /// The maximum number of operations in a transaction.
     pub txn_ops_max: u64,
-    /// Bytes of one request.
+    /// The maximum request size in bytes.
     pub request_bytes_max: u64,
-    /// Streams of one connection.
+    /// The maximum number of concurrent streams per connection.
     pub streams_max: u32,
-    /// Bytes of the store at which writes stop; below zero: never.
+    /// The backend size in bytes at which writes are rejected. A negative value disables the quota.
     pub quota_bytes: i64,
     /// The memory budget, by consumer.
     pub memory: Shares,
-    /// When it is pinged.
     pub keepalive: Keepalive,
-    /// Which pages in browsers may ask for anything.
     pub browsers: Browsers,
-    /// Whether it may ask in JSON.
+    /// Whether the gRPC JSON gateway is enabled.
     pub json_gateway: bool,
 }
 
-/// Pages in browsers that may use HTTP. `*` in a list means all.
+/// CORS origins and the host allowlist for HTTP requests. `*` in a list allows everything.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Browsers {
-    /// Where they come from.
+    /// The allowed CORS origins (`--cors`).
     pub origins: Vec<String>,
-    /// The hosts for which they ask.
+    /// The allowed `Host` header values (`--host-whitelist`).
     pub hosts: Vec<String>,
 }
 
-/// How the store gathers writes.
+/// Backend settings: write batching, compaction and defragmentation.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Store {
-    /// The longest time between two commits.
+    /// The maximum time between commits.
     pub batch_interval: Duration,
-    /// The most operations between two commits.
+    /// The maximum number of operations between commits.
     pub batch_ops_max: u64,
-    /// What may be applied and not yet durable; no flag sets it.
+    /// The limit on applied data that is not yet durable. Has no flag.
     pub overlay_max: OverlayMax,
-    /// What is applied between two looks at everything else; no flag sets it.
+    /// How much the driver applies before it yields to other work. Has no flag.
     pub apply_turn: ApplyBudget,
-    /// How fast compactions remove rows.
+    /// The rate at which compaction deletes rows.
     pub sweeps: CompactionPace,
-    /// How much of it is copied at once; no flag sets it.
+    /// The chunk size for copying the store. Has no flag.
     pub copy_chunk: Chunk,
-    /// How much history is kept; `None` for all of it.
+    /// The auto-compaction retention; `None` keeps all history.
     pub retention: Option<Retention>,
-    /// The free space at which the store is defragmented after a start; `None` for never.
+    /// Defragment after startup if at least this many bytes can be reclaimed; `None` disables this.
     pub defragment_free_bytes: Option<u64>,
-    /// Whether the process is kept in memory.
+    /// Whether the process's memory is locked into RAM.
     pub memory_lock: bool,
 }
 
-/// How watchers are served.
+/// Watch settings.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Watch {
-    /// The time between two reports of progress.
+    /// The interval between progress notifications.
     pub progress_interval: Duration,
-    /// What all of it may use; no flag sets it.
+    /// Resource limits of the watch subsystem. Has no flag.
     pub limits: watch::Limits,
 }
 
-/// Log lines.
+/// Server log settings.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Logging {
-    /// What matters less is not written.
+    /// The minimum severity that is logged.
     pub threshold: Severity,
-    /// How a line looks.
     pub format: Format,
-    /// Where lines go: to all of these.
+    /// Every line is written to all of these.
     pub outputs: Vec<Output>,
 }
 
 impl Default for Logging {
-    /// The log of a start that has not read its configuration yet, or never will.
+    /// The settings used before the configuration is read, or if reading it fails.
     fn default() -> Self {
         Self { threshold: Severity::Info, format: Format::Json, outputs: vec![Output::Stderr] }
     }
 }
 
-/// What a command line comes down to.
+/// The action that the command line requests.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Request {
-    /// Print the help and end well.
+    /// Print the help and exit successfully.
     Help,
-    /// Print the version and end well.
+    /// Print the version and exit successfully.
     Version,
     /// Start a member.
     Start(Box<Config>),
 }
 
-/// What reading the configuration came to. The lines are to be logged in either case.
+/// The result of reading the configuration. `lines` must be logged whether or not it succeeded.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Outcome {
-    /// What to log once there is a log.
+    /// Messages to log once the logger is set up.
     pub lines: Vec<Line>,
-    /// The flags that were set for a start, without secrets.
+    /// The flags that were set, with secrets removed.
     pub settings: Vec<String>,
-    /// What to do, or why nothing is done.
+    /// The action to take, or the configuration error.
     pub result: Result<Request, Refused>,
 }

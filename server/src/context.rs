@@ -1,6 +1,7 @@
-//! What every service of a member shares: the way to the log, the store to read from, who this is, and the limits.
+//! The state shared by a member's services: the driver handle, the store, the member's identity and request limits.
 //!
-//! A service decodes, asks here, and encodes. The checks that etcd makes for every request – leader wanted, size, deadline – are made once, here.
+//! A service decodes a request, calls into this module, and encodes the response. The checks that etcd makes for every
+//! request (require-leader, size, deadline) are implemented once, here.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -42,60 +43,57 @@ use crate::timeline::Phase;
 use crate::watch::handle::FanoutHandle;
 use crate::writers::Writers;
 
-/// The version of etcd that this server is, to everybody who asks.
+/// The etcd version that this server reports.
 pub const VERSION: &str = "3.7.5";
 
-/// How often a request that found no leader asks again.
+/// The retry interval for a request that found no leader.
 const LEADER_POLL: Duration = Duration::from_millis(50);
-/// The first pause is shorter, because a leadership transfer takes only milliseconds.
+/// The first retry comes sooner, because a leadership transfer takes only milliseconds.
 const FIRST_LEADER_POLL: Duration = Duration::from_millis(2);
 
-/// Who this member is.
+/// This member's cluster ID, member ID and name.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Identity {
-    /// The cluster.
     pub cluster: u64,
-    /// The member.
     pub member: MemberId,
-    /// Its name.
     pub name: String,
 }
 
-/// What one request may ask for.
+/// Limits and policies that apply to each request.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct RequestLimits {
-    /// Whether changes of the membership that endanger the majority are refused.
+    /// Whether membership changes that risk quorum loss are rejected.
     pub strict_reconfig: bool,
-    /// Bytes of an encoded request.
+    /// The maximum size of an encoded request.
     pub request_bytes_max: usize,
-    /// Operations in one transaction.
+    /// The maximum number of operations in a transaction.
     pub txn_ops_max: usize,
-    /// How long a request may wait for the log: 5 s and two election timeouts.
+    /// How long a request may wait for Raft: 5 s plus two election timeouts.
     pub timeout: Duration,
-    /// How long a leader may have been lost before another one is elected: two election timeouts.
+    /// The longest expected time from losing a leader to electing the next: two election timeouts.
     pub leader_loss: Duration,
-    /// Bytes of the store at which writes stop; below zero: never.
+    /// The backend size in bytes at which writes are rejected. A negative value disables the quota.
     pub quota_bytes: i64,
-    /// Bytes at which a watch response is cut for who wants that.
+    /// The size at which a watch response is fragmented, if the watcher enabled fragmentation.
     pub fragment_bytes: usize,
-    /// Whether leases may still be revoked where other requests are too many.
+    /// Whether lease revocations are still accepted when other requests are rejected for overload.
     pub revokes_first: bool,
-    /// Whether clients are told to go elsewhere while the store is defragmented.
+    /// Whether the gRPC health service reports `NOT_SERVING` during defragmentation.
     pub steps_aside_to_defragment: bool,
 }
 
-/// The way to those who look after the store.
+/// Handles to the store's maintenance workers.
 #[derive(Clone, Debug)]
 pub struct MaintenanceHandles {
-    /// Takes requests to defragment.
+    /// Sends defragmentation requests to the committer.
     pub defragment: mpsc::Sender<defragment::Request>,
-    /// Makes copies.
+    /// Requests snapshots of the store.
     pub copies: CopierHandle,
-    /// How many reasons there are for clients to go elsewhere.
+    /// The number of live guards that make the health service report `NOT_SERVING`.
     pub aside: watch::Sender<usize>,
 }
 
-/// Keeps clients away until it is dropped.
+/// Makes the health service report `NOT_SERVING` until it is dropped.
 pub(crate) struct Aside(watch::Sender<usize>);
 
 impl Drop for Aside {
@@ -105,19 +103,19 @@ impl Drop for Aside {
 }
 
 impl MaintenanceHandles {
-    /// Clients stay.
+    /// The health status starts as `SERVING`.
     #[must_use]
     pub fn new(defragment: mpsc::Sender<defragment::Request>, copies: CopierHandle) -> Self {
         Self { defragment, copies, aside: watch::Sender::new(0) }
     }
 
-    /// Has the health service send clients elsewhere for a while.
+    /// Makes the health service report `NOT_SERVING` while the guard lives, so that clients use other members.
     pub(crate) fn step_aside(&self) -> Aside {
         self.aside.send_modify(|reasons| *reasons += 1);
         Aside(self.aside.clone())
     }
 
-    /// Defragments the store, and returns once its file is the new one. `None`: the member stops.
+    /// Defragments the store and returns once the new file is in place. Returns `None` if the member is stopping.
     pub async fn defragment(&self, _: &Administrator) -> Option<defragment::Answer> {
         let (ask, answered) = oneshot::channel();
         self.defragment.send(ask).await.ok()?;
@@ -125,49 +123,45 @@ impl MaintenanceHandles {
     }
 }
 
-/// The way to other members.
+/// Handles for communicating with peers.
 #[derive(Clone)]
 pub struct Network {
-    /// What carries Raft's messages, and knows who is connected.
+    /// Carries Raft messages and tracks which peers are connected.
     pub transport: Arc<dyn Transport>,
-    /// What asks other members' services.
+    /// The client for peer requests outside Raft.
     pub forward: Arc<dyn MemberClient>,
 }
 
-/// Counters of the services.
+/// Metrics that the services update.
 #[derive(Debug)]
 pub struct ServiceCounters {
-    /// Proposals that failed.
     pub proposals_failed: AtomicU64,
-    /// Proposals that wait.
     pub proposals_pending: AtomicU64,
-    /// Linearizable reads that failed.
+    /// Failed linearizable reads.
     pub reads_failed: AtomicU64,
-    /// Requests that went through the log, from the proposal to the reply, by [`Op`].
+    /// The latency of proposed requests from proposal to reply, by [`Op`].
     pub requests: Box<[Outcomes]>,
-    /// Ranges, with the wait for the log.
+    /// Range latency, including the ReadIndex wait.
     pub ranges: Outcomes,
-    /// Transactions that write nothing, without that wait.
+    /// Read-only transaction latency, excluding the ReadIndex wait.
     pub read_txns: Outcomes,
-    /// How long maintenance takes.
     pub maintenance: MaintenanceTimes,
     pub(crate) writers: Writers,
-    /// Learners that were to be promoted.
     pub promotions: Promotions,
-    /// Who did not get in, or was not let do something.
+    /// Failed logins and denied requests.
     pub refusals: Refusals,
-    /// Members that were found to hold other data.
+    /// The findings of the corruption checks.
     pub corruption: Found,
 }
 
-/// Of the Maintenance service.
+/// Latency histograms of the Maintenance service.
 #[derive(Debug)]
 pub struct MaintenanceTimes {
-    /// Hashes of the whole store.
+    /// Hash requests.
     pub hashes: Histogram,
-    /// Hashes of its keys.
+    /// HashKV requests.
     pub key_hashes: Histogram,
-    /// Lives of the copies that clients take away.
+    /// Snapshot requests, until the last chunk is sent.
     pub snapshots: Histogram,
 }
 
@@ -194,7 +188,7 @@ impl Default for ServiceCounters {
     }
 }
 
-/// Counts a proposal as pending, and then as failed unless it was applied: also when its client gives up.
+/// Counts a proposal as pending. On drop it counts as failed unless it was applied, which includes client cancellation.
 struct Pending<'a> {
     counts: &'a ServiceCounters,
     is_applied: bool,
@@ -216,30 +210,24 @@ impl Drop for Pending<'_> {
     }
 }
 
-/// A member, as its services see it. Clones share it.
+/// A member as seen by its services. Clones share the same state.
 pub struct ServerContext<B> {
     inner: Arc<Inner<B>>,
 }
 
-/// What a member's services work with.
+/// The components from which a `ServerContext` is built.
 pub struct ContextParts<B> {
-    /// The way to the log.
+    /// Submits proposals and ReadIndex requests to Raft.
     pub driver: DriverHandle,
-    /// The store.
     pub store: Store<B>,
-    /// Who this is.
     pub identity: Identity,
-    /// What requests may ask for.
     pub limits: RequestLimits,
-    /// The way to the watchers.
+    /// Creates and cancels watchers.
     pub fanout: FanoutHandle,
-    /// The way to the maintenance of the store.
     pub maintenance: MaintenanceHandles,
-    /// The way to other members.
     pub network: Network,
-    /// What makes tokens and looks at passwords.
     pub auth: Authenticator,
-    /// Takes failures of the machine that a service meets.
+    /// Receives the fatal local errors that services encounter.
     pub faults: mpsc::Sender<Fault>,
 }
 
@@ -265,7 +253,6 @@ impl<B> Clone for ServerContext<B> {
 }
 
 impl<B: Backend> ServerContext<B> {
-    /// A member of these parts.
     #[must_use]
     pub fn new(parts: ContextParts<B>) -> Self {
         let ContextParts { driver, store, identity, limits, fanout, maintenance, network, auth, faults } = parts;
@@ -289,25 +276,22 @@ impl<B: Backend> ServerContext<B> {
         }
     }
 
-    /// The way to the log.
+    /// Submits proposals and ReadIndex requests to Raft.
     #[must_use]
     pub fn driver(&self) -> &DriverHandle {
         &self.inner.driver
     }
 
-    /// The store.
     #[must_use]
     pub fn store(&self) -> &Store<B> {
         &self.inner.store
     }
 
-    /// Who this is.
     #[must_use]
     pub fn identity(&self) -> &Identity {
         &self.inner.identity
     }
 
-    /// The limits.
     #[must_use]
     pub fn limits(&self) -> &RequestLimits {
         &self.inner.limits
@@ -317,43 +301,40 @@ impl<B: Backend> ServerContext<B> {
         &self.inner.admission
     }
 
-    /// Room for replies under preparation.
+    /// The memory budget for responses that are being built.
     #[must_use]
     pub fn reply_budget(&self) -> &ReplyBudget {
         &self.inner.reply_budget
     }
 
-    /// The way to the watchers.
+    /// Creates and cancels watchers.
     #[must_use]
     pub fn fanout(&self) -> &FanoutHandle {
         &self.inner.fanout
     }
 
-    /// The way to the maintenance of the store.
     #[must_use]
     pub fn maintenance(&self) -> &MaintenanceHandles {
         &self.inner.maintenance
     }
 
-    /// What carries Raft's messages to other members.
+    /// The Raft transport.
     #[must_use]
     pub fn transport(&self) -> &dyn Transport {
         &*self.inner.network.transport
     }
 
-    /// The way to other members' services.
+    /// The client for peer requests outside Raft.
     #[must_use]
     pub fn forward(&self) -> &dyn MemberClient {
         &*self.inner.network.forward
     }
 
-    /// What makes tokens and looks at passwords.
     #[must_use]
     pub fn auth(&self) -> &Authenticator {
         &self.inner.auth
     }
 
-    /// The counters.
     #[must_use]
     pub fn counters(&self) -> &ServiceCounters {
         &self.inner.counts
@@ -370,16 +351,16 @@ impl<B: Backend> ServerContext<B> {
         }
     }
 
-    /// Whether this member only listens.
     #[must_use]
     pub fn is_learner(&self) -> bool {
         self.inner.store.membership().get(self.inner.identity.member).is_some_and(|member| member.is_learner)
     }
 
-    /// What etcd asks of every request's metadata. Answers who asks.
+    /// Applies etcd's checks to a request's metadata, and returns the caller.
     ///
     /// # Errors
-    /// This member is a learner; or no leader although the client wants one, or a client version that is not text.
+    /// This member is a learner, the client requires a leader and there is none, or the client API version is not
+    /// UTF-8.
     pub fn check_metadata<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
         if self.is_learner() {
             return Err(Refused::Learner.into());
@@ -387,10 +368,10 @@ impl<B: Backend> ServerContext<B> {
         self.check_metadata_at_any(request)
     }
 
-    /// The same for what a learner does, too: its own state, and reads of it.
+    /// The metadata checks for requests that a learner also serves, such as status and serializable reads.
     ///
     /// # Errors
-    /// As [`Self::check_metadata`], but for the learner.
+    /// As [`Self::check_metadata`], except that a learner is accepted.
     pub fn check_metadata_at_any<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
         let metadata = request.metadata();
         if let Some(version) = header::find(metadata.as_ref(), "client-api-version")
@@ -404,16 +385,16 @@ impl<B: Backend> ServerContext<B> {
         Ok(Caller::of(request))
     }
 
-    /// Whether a client wants to be served only while there is a leader.
+    /// Whether the client set the require-leader metadata.
     #[must_use]
     pub fn wants_leader(&self, metadata: &MetadataMap) -> bool {
         header::find(metadata.as_ref(), "hasleader").is_some_and(|value| value.as_bytes() == b"true")
     }
 
-    /// Takes `message` through the log, as the request of `field` that `caller` makes, and waits until it is applied here.
+    /// Proposes `message` on behalf of `caller` as the entry's `field`, and waits until this member has applied it.
     ///
     /// # Errors
-    /// etcd's status for a request that is too large, refused, late or rejected.
+    /// etcd's status for a request that is too large, unauthenticated, refused by Raft, or timed out.
     pub async fn propose(
         &self,
         caller: &Caller,
@@ -445,7 +426,7 @@ impl<B: Backend> ServerContext<B> {
         }
         let leaderless = AtomicBool::new(false);
         let is_urgent = field == Field::LeaseRevoke && self.inner.limits.revokes_first;
-        // Pinned here, it takes its room once and not in every future that it is handed to.
+        // Pinned here so that it is stored once, instead of in every future that it is passed to.
         let proposing = pin!(self.propose_to_leader((ticket, &payload), is_urgent, caller.when_full, &leaderless));
         caller.enter(Phase::Unanswered);
         let answer = self.wait_for_answer(proposing, &leaderless).await?;
@@ -458,10 +439,10 @@ impl<B: Backend> ServerContext<B> {
         Ok(answer)
     }
 
-    /// Takes a membership change through the log and waits until it is applied here.
+    /// Proposes a membership change and waits until this member has applied it.
     ///
     /// # Errors
-    /// etcd's status for a proposal that is late or refused.
+    /// etcd's status for a proposal that timed out or was refused.
     pub async fn propose_change(
         &self,
         _: &Administrator,
@@ -475,7 +456,7 @@ impl<B: Backend> ServerContext<B> {
                 leaderless.store(self.inner.driver.gauges().leader().is_none(), Ordering::Relaxed);
                 let propose = || self.inner.driver.propose_change(ticket, payload.clone());
                 match overload::retry(WhenFull::Wait, propose).await {
-                    // Nothing was appended; the change before it will be over soon.
+                    // Nothing was appended, so it is safe to retry. The blocking condition is short-lived.
                     Err(ProposeError::Refused(
                         why @ (Refusal::NoLeader | Refusal::ChangePending | Refusal::Transferring),
                     )) => {
@@ -500,14 +481,15 @@ impl<B: Backend> ServerContext<B> {
         let answer = match waited {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(why)) => Err(status::of_proposal(why)),
-            // A request that finds no leader is never proposed and keeps the bare text; one that was proposed, to a leader that is lost by now, gets etcd's.
+            // A request that found no leader was never proposed and gets the plain deadline error. One that was
+            // proposed gets etcd's timeout error, even if the leader has been lost since.
             Err(_) if leaderless.load(Ordering::Relaxed) => Err(Refused::DeadlineExceeded.into()),
             Err(_) => Err(self.why_late(began).into()),
         };
         answer.inspect(|_| pending.is_applied = true)
     }
 
-    /// Why a proposal that began then has no answer yet, as far as this member can tell.
+    /// Chooses etcd's timeout error for a proposal that started at `began`, from what this member knows.
     fn why_late(&self, began: Instant) -> Refused {
         let Inner { driver, store, limits, identity, network, .. } = &*self.inner;
         if driver.gauges().elected_at().is_some_and(|at| at < began + limits.leader_loss && began < at) {
@@ -527,7 +509,7 @@ impl<B: Backend> ServerContext<B> {
         if is_lost { Refused::TimeoutConnectionLost } else { Refused::Timeout }
     }
 
-    /// Proposes once there is a leader that accepts proposals, and says meanwhile whether there is none.
+    /// Proposes, retrying until a leader accepts proposals. `leaderless` tracks whether there currently is none.
     async fn propose_to_leader(
         &self,
         (ticket, payload): (Ticket, &Bytes),
@@ -543,7 +525,7 @@ impl<B: Backend> ServerContext<B> {
                 false => overload::retry(when_full, || driver.propose(ticket, payload.clone(), when_full)).await,
             };
             match answered {
-                // Nothing was appended or forwarded, so another attempt cannot apply it twice.
+                // Nothing was appended or forwarded, so a retry cannot apply it twice.
                 Err(ProposeError::Refused(Refusal::NoLeader | Refusal::Transferring)) => {
                     leaderless.store(true, Ordering::Relaxed);
                     tokio::time::sleep(pause).await;
@@ -554,10 +536,10 @@ impl<B: Backend> ServerContext<B> {
         }
     }
 
-    /// Waits until the store here has everything that was committed when this was called.
+    /// Waits until the local store has applied everything that was committed at the time of the call (ReadIndex).
     ///
     /// # Errors
-    /// No leader within the request timeout, or it changed meanwhile.
+    /// There was no leader within the request timeout, or the leader changed.
     pub async fn read_barrier(&self, caller: &Caller) -> Result<(), Status> {
         caller.enter(Phase::Unanswered);
         let asking = async {
@@ -586,15 +568,15 @@ impl<B: Backend> ServerContext<B> {
         })
     }
 
-    /// A failure of the machine that a request met: the member stops, and the client is told that it is gone.
+    /// Reports a fatal local error, which stops the member. Returns the "server stopped" status for the client.
     pub fn fail(&self, fault: Fault) -> Status {
-        // If the queue is full, another fault is already on its way.
+        // If the queue is full, another fault is already pending.
         let _ = self.inner.faults.try_send(fault);
         Refused::Stopped.into()
     }
 }
 
-/// A response without metadata.
+/// Wraps a message in a response without metadata.
 pub(crate) fn respond<T>(message: T) -> Result<Response<T>, Status> {
     Ok(Response::new(message))
 }

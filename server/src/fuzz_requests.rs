@@ -1,7 +1,8 @@
-//! The `requests` fuzz target: unauthenticated requests to whole members that run in this process.
+//! The `requests` fuzz target: unauthenticated requests to complete members that run in this process.
 //!
-//! The members are started by the binary's own [`run`] and listen on Unix sockets, so an input passes through the HTTP
-//! servers, routers, gateway and gRPC services that ship. One member has authentication on, the other has it off.
+//! The members are started by the binary's own [`run`] and listen on Unix sockets, so an input passes through the
+//! production HTTP servers, routers, gateway and gRPC services. One member has authentication enabled, the other
+//! disabled.
 //!
 //! Property: no input causes a panic or stops a member. [`wire`] describes the input format.
 
@@ -25,15 +26,16 @@ use self::wire::{Input, Transport};
 use crate::process::run::run;
 use crate::process::signals::Told;
 
-/// For a response that must come.
+/// The timeout for a response that must arrive.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// After this much silence, a stream or an incomplete request is abandoned.
+/// A stream or an incomplete request is abandoned after this much idle time.
 const IDLE: Duration = Duration::from_millis(20);
 /// A longer response, such as a snapshot, is abandoned.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
-/// An input with one of these, in any letter case, goes to the member with authentication, which denies it. On the
-/// other one it would enable authentication, end the quorum, or make the member dial an address from the input.
+/// An input that contains one of these, in any letter case, goes to the member with authentication, which denies it. On
+/// the other member it would enable authentication, cause quorum loss, or make the member dial an address from the
+/// input.
 const PRIVILEGED: [&str; 6] = ["memberadd", "member/add", "memberremove", "member/remove", "authenable", "auth/enable"];
 
 /// The two members. They stop when dropped.
@@ -43,7 +45,7 @@ pub struct Members {
 }
 
 impl Members {
-    /// Starts them in the temporary directory.
+    /// Starts both members in the temporary directory.
     #[must_use]
     pub fn start() -> Self {
         let (open, guarded) = (Member::start("open"), Member::start("guarded"));
@@ -66,7 +68,7 @@ impl Members {
         self.send(input, IDLE, |_| false);
     }
 
-    /// Returns what has arrived when the response ends, `is_enough` accepts it, or the member is silent for `idle`.
+    /// Returns the bytes received when the response ends, `is_enough` accepts them, or the member is silent for `idle`.
     fn send(&self, bytes: &[u8], idle: Duration, is_enough: impl Fn(&[u8]) -> bool) -> Vec<u8> {
         let Some(input) = Input::parse(bytes) else { return Vec::new() };
         let lowercase = bytes.to_ascii_lowercase();
@@ -144,7 +146,7 @@ impl Member {
         response
     }
 
-    /// A gateway request that must succeed.
+    /// Sends a gateway request that must succeed.
     fn post(&self, path: &str, body: &str) -> Value {
         let request = format!("POST {path} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len());
         let response = self.exchange("client", request.as_bytes(), TIMEOUT, |_| false);
@@ -153,7 +155,7 @@ impl Member {
         serde_json::from_str(response.split_once("\r\n\r\n").unwrap_or_default().1).expect("a JSON body")
     }
 
-    /// An active alarm would make the member refuse most later inputs.
+    /// An active alarm would make the member reject most later inputs.
     fn disarm_alarms(&self) {
         let mut listed = self.post("/v3/maintenance/alarm", "{}");
         for alarm in listed["alarms"].as_array_mut().into_iter().flatten() {

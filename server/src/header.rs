@@ -1,10 +1,11 @@
-//! Headers of gRPC, looked up by name.
+//! Looks up gRPC headers by name.
 
 use http::{HeaderMap, HeaderValue};
 
-/// The first value under `name`, which is in lower case.
+/// Returns the first value of the header `name`, which must be lowercase.
 ///
-/// A request has a handful of headers and is asked for a dozen, most of which it lacks. [`HeaderMap::get`] would check and hash each name, which costs more than to look at them all.
+/// A request has a handful of headers, but about a dozen are looked up and most are absent. [`HeaderMap::get`] would
+/// validate and hash each name, which is slower than a linear scan.
 #[must_use]
 pub fn find<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a HeaderValue> {
     let key = headers.keys().find(|key| key.as_str() == name)?;

@@ -1,7 +1,8 @@
-//! Renewing a lease and looking at one: what the Lease service and whoever else holds leases share.
+//! Lease renewal and TTL queries, shared by the Lease service and other users of leases.
 //!
-//! A renewal does not go through the log. The lessor answers at once, or says what has to be done first – prove that this member leads, clear
-//! what a checkpoint stored – and is then asked again: what was seen before a wait is not believed after it (etcd issue 20590).
+//! A renewal does not go through the Raft log. The lessor either responds immediately or names a prerequisite:
+//! confirming leadership, or clearing a checkpointed TTL. It is then called again, because state observed before a wait
+//! is stale after it (etcd issue 20590).
 
 use std::time::Duration;
 
@@ -25,30 +26,31 @@ use crate::context::ServerContext;
 use crate::respond::reply_budget::ReplyPermit;
 use crate::status::{self, Refused};
 
-/// How often one who waits for the lessor looks again.
+/// Interval for polling the local lessor.
 const POLL: Duration = Duration::from_millis(20);
-/// The pause between two questions to a leader that did not answer.
+/// Delay before retrying a request that the leader did not answer.
 const AGAIN: Duration = Duration::from_millis(50);
-/// How long other members may take to say whether they clear checkpoints, and how long the log may take to remember what leases have left.
+/// Timeouts for checking whether the other members clear checkpoints, and for committing the TTL checkpoint.
 const ASKING: Duration = Duration::from_millis(500);
 const REMEMBERING: Duration = Duration::from_secs(2);
 
-/// A lease as its leader sees it.
+/// The leader's view of a lease.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct LeaseSeen {
-    /// Whole seconds left; zero if it is over and not revoked yet.
+    /// Remaining TTL in whole seconds. Zero if the lease has expired but is not revoked yet.
     pub left: i64,
-    /// What was granted, in seconds.
+    /// Granted TTL in seconds.
     pub ttl: i64,
-    /// Its keys, in order, if they were asked for.
+    /// The attached keys in key order, if requested.
     pub keys: Vec<Bytes>,
 }
 
 impl<B: Backend> ServerContext<B> {
-    /// Renews a lease and says for how many seconds; zero if there is no such lease. If another member leads, it is asked.
+    /// Renews a lease and returns its TTL in seconds, or zero if the lease does not exist. Forwards the request if
+    /// another member is the leader.
     ///
     /// # Errors
-    /// No right to its keys; no leader, or no proof that this member is the one, within the request timeout.
+    /// The caller lacks permission for the lease's keys, or there is no confirmed leader within the request timeout.
     pub async fn renew_lease(&self, caller: &Caller, id: LeaseId) -> Result<i64, Status> {
         let renewing = async {
             loop {
@@ -70,7 +72,8 @@ impl<B: Backend> ServerContext<B> {
         self.in_time(renewing).await.unwrap_or_else(|| Err(self.why_not_kept()))
     }
 
-    /// What was answered; `None` if that took too long. Once the driver is gone there will be no answer, however long somebody waits.
+    /// Applies the request timeout, and returns `None` if it expires. Fails early if the driver stops, since no
+    /// response can arrive then.
     async fn in_time<T>(&self, answering: impl Future<Output = Result<T, Status>>) -> Option<Result<T, Status>> {
         tokio::select! {
             biased;
@@ -79,10 +82,10 @@ impl<B: Backend> ServerContext<B> {
         }
     }
 
-    /// The same for another member, which takes this one for the leader: nothing is passed on.
+    /// Renews a lease for a peer that believes this member is the leader. Never forwards the request.
     ///
     /// # Errors
-    /// [`Refused::NotPrimary`] if this member does not lead, or not for sure.
+    /// [`Refused::NotPrimary`] if this member is not the leader or cannot confirm that it is.
     pub async fn renew_lease_here(&self, id: LeaseId) -> Result<i64, Status> {
         let renewing = async {
             while self.driver().gauges().leading().is_some() {
@@ -96,11 +99,11 @@ impl<B: Backend> ServerContext<B> {
         self.in_time(renewing).await.unwrap_or_else(|| Err(Refused::NotPrimary.into()))
     }
 
-    /// One attempt at the own lessor. `None`: it has to be asked again.
+    /// Makes one attempt on the local lessor. `None` means that the caller should retry.
     async fn try_renewal(&self, id: LeaseId) -> Result<Option<i64>, Status> {
         match self.store().renew_lease(id) {
             Renewal::Renewed { ttl } => return Ok(Some(ttl)),
-            // It may have been granted through a member that applies faster than this one.
+            // The lease may have been granted through a member that applies faster than this one.
             Renewal::Missing => match self.driver().read_barrier_urgently().await {
                 Ok(_) => {}
                 Err(ProposeError::Stopped) => return Err(Refused::Stopped.into()),
@@ -110,7 +113,7 @@ impl<B: Backend> ServerContext<B> {
             Renewal::Clear(term) => self.clear_remainder(term, id).await?,
             Renewal::Ending | Renewal::NotLeading => return Ok(None),
         }
-        // What was seen before the wait is not believed after it.
+        // The state observed before the wait is stale, so check again.
         Ok(match self.store().renew_lease(id) {
             Renewal::Renewed { ttl } => Some(ttl),
             Renewal::Missing => Some(0),
@@ -118,13 +121,14 @@ impl<B: Backend> ServerContext<B> {
         })
     }
 
-    /// The leader and where it is reached, if another member leads.
+    /// The leader's ID and peer URLs, if another member is the leader.
     fn leader_elsewhere(&self) -> Option<(MemberId, Vec<String>)> {
         let leader = self.driver().gauges().leader().filter(|&leader| leader != self.identity().member)?;
         self.store().membership().get(leader).map(|member| (leader, member.peer_urls.clone()))
     }
 
-    /// What `leader` answers. `None` if that is nothing, or if it leads no longer: one that hangs, or is cut off, may leave those who ask without a word for as long as a lease lives.
+    /// Waits for the response from `leader`. Returns `None` if the request fails or the leader changes: a hung or
+    /// partitioned leader could otherwise block the caller until the lease expires.
     async fn unless_deposed<T>(&self, leader: MemberId, asked: Asking<T>) -> Option<T> {
         let deposed = async {
             while self.driver().gauges().leader() == Some(leader) {
@@ -138,10 +142,12 @@ impl<B: Backend> ServerContext<B> {
         }
     }
 
-    /// Looks at a lease; `None` if there is no such lease. If another member leads, it is asked.
+    /// Returns a lease's TTL and optionally its keys, or `None` if the lease does not exist. Forwards the request if
+    /// another member is the leader.
     ///
     /// # Errors
-    /// No right to its keys, if they are asked for; no leader within the request timeout, or it changed meanwhile.
+    /// The caller lacks permission for the requested keys, there is no leader within the request timeout, or the leader
+    /// changed.
     pub async fn look_at_lease(
         &self,
         caller: &Caller,
@@ -157,16 +163,16 @@ impl<B: Backend> ServerContext<B> {
         if let Some(LeaseSeen { keys, .. }) = &seen
             && !keys.is_empty()
         {
-            // The leader may know of keys that were hung on it since, or that this member has not heard of.
+            // The leader may know of keys that were attached after the check, or that this member has not applied yet.
             let _permit = self.permit(caller, Action::ReadKeys(keys)).await?;
         }
         Ok(seen)
     }
 
-    /// All leases, for somebody who may read the keys of each.
+    /// Lists all leases. The caller needs read permission for the keys of each.
     ///
     /// # Errors
-    /// No right to them.
+    /// The caller lacks that permission.
     pub async fn list_leases(&self, caller: &Caller) -> Result<Vec<LeaseId>, Status> {
         let known = self.permit(caller, Action::BeKnown).await?;
         let leases = self.store().leases();
@@ -179,7 +185,8 @@ impl<B: Backend> ServerContext<B> {
         Ok(leases)
     }
 
-    /// Asks for a right that depends on a lease's keys. Those of one that was granted through a faster member are waited for.
+    /// Checks a permission that depends on a lease's keys. If the lease is unknown, first catches up with the leader,
+    /// since it may have been granted through a faster member.
     async fn permit_lease(&self, caller: &Caller, action: Action<'_>, id: LeaseId) -> Result<Permit, Status> {
         if self.store().is_auth_enabled() && self.store().lease(id).is_none() {
             self.read_barrier(caller).await?;
@@ -204,10 +211,10 @@ impl<B: Backend> ServerContext<B> {
         self.in_time(looking).await.unwrap_or_else(|| Err(self.why_not_kept()))
     }
 
-    /// The same at the own lessor alone.
+    /// Queries the local lessor only, without forwarding.
     ///
     /// # Errors
-    /// This member does not lead any more, or is stopping.
+    /// This member is no longer the leader, or is stopping.
     pub async fn look_at_lease_here(&self, id: LeaseId, wants_keys: bool) -> Result<Option<LeaseSeen>, Status> {
         let is_current = self.driver().read_barrier_urgently().await;
         is_current.map_err(|why| status::status(status::unanswered(why)))?;
@@ -241,7 +248,7 @@ impl<B: Backend> ServerContext<B> {
         }
     }
 
-    /// Asks the log whether this member leads in `term`, and tells the lessor.
+    /// Confirms with a ReadIndex request that this member is the leader in `term`, and notifies the lessor.
     async fn prove_leadership(&self, term: Term) -> Result<(), Status> {
         let at = self.store().lease_time();
         match self.driver().read_barrier_urgently().await {
@@ -252,7 +259,8 @@ impl<B: Backend> ServerContext<B> {
         Ok(())
     }
 
-    /// Takes the stored remainder of a lease out of the table, in `term`. Whether that worked shows when the lessor is asked again.
+    /// Proposes clearing the lease's checkpointed TTL, in `term`. The next call to the lessor shows whether that
+    /// succeeded.
     async fn clear_remainder(&self, term: Term, id: LeaseId) -> Result<(), Status> {
         let checkpoints = vec![pb::LeaseCheckpoint { id: id.0, remaining_ttl: 0 }];
         let message = pb::LeaseCheckpointRequest { checkpoints };
@@ -266,22 +274,23 @@ impl<B: Backend> ServerContext<B> {
         Ok(())
     }
 
-    /// Has the log remember what each lease has left, if this member leads: before it ends in order, or makes room. The next leader gives no more than that, so that leases end
-    /// however often leaders do. Best effort, and bounded in time.
+    /// Checkpoints the remaining TTL of every lease in the Raft log, if this member is the leader. Called before a
+    /// graceful shutdown or a leadership transfer. The next leader grants no more than the checkpointed TTL, so leases
+    /// expire however often the leader changes. Best effort, with a timeout.
     ///
-    /// Not while an etcd is among the members. Unless its gate `LeaseCheckpoint` is on, an etcd that leads renews a lease for no more than what is remembered of it, and its holder, who
-    /// was promised all of its time, loses it.
+    /// Skipped while any member runs etcd. Unless its `LeaseCheckpoint` feature gate is on, an etcd leader renews a
+    /// lease only for the checkpointed TTL, so a holder that expects the full TTL would lose the lease.
     pub async fn remember_leases(&self) {
         let (store, driver) = (self.store().clone(), self.driver().clone());
         let keeps = !driver.is_closed() && driver.gauges().leading().is_some() && !store.leases().is_empty();
         if keeps && self.others_clear_checkpoints().await {
-            // A task of its own: whoever waits for it may give up.
+            // A separate task, because the caller may be cancelled.
             let remembering = tokio::spawn(leases::remember(store, driver, REMEMBERING));
             remembering.await.expect("a panic ends the process");
         }
     }
 
-    /// Whether all other members say that they take what is remembered of a lease away before they renew it.
+    /// Whether all other members report that they clear a lease's checkpoint before renewing it.
     async fn others_clear_checkpoints(&self) -> bool {
         let membership = self.store().membership();
         let others = membership.iter().filter(|member| member.id != self.identity().member);
@@ -297,7 +306,7 @@ impl<B: Backend> ServerContext<B> {
         tokio::time::timeout(ASKING, asking).await.unwrap_or(false)
     }
 
-    /// What to say when no lessor answered in time.
+    /// The error to return when no lessor responded in time.
     fn why_not_kept(&self) -> Status {
         let gauges = self.driver().gauges();
         match gauges.leader() {
@@ -308,7 +317,8 @@ impl<B: Backend> ServerContext<B> {
     }
 }
 
-/// Whole seconds of these milliseconds that are left, cut once, by the leader. Some time has always passed since the last renewal, so a fresh lease of ten seconds has nine of them.
+/// Rounds a remaining TTL down to whole seconds. Only the leader rounds, and only once. Some time has always passed
+/// since the last renewal, so a fresh 10-second lease reports 9.
 fn whole_seconds(millis: u64) -> i64 {
     i64::try_from(millis.saturating_sub(1) / 1000).unwrap_or(i64::MAX)
 }

@@ -1,11 +1,25 @@
-//! The shell around the engine: flags, log lines, and the services that clients see.
+//! The server layer around the engine: flags, logging and the client-facing services.
 //!
-//! Invariant: nothing here decides what the cluster agrees on. This library decodes, asks and encodes; listeners, signals and exits belong
-//! to the binary.
+//! Invariant: nothing here decides replicated state. This library decodes requests, submits them and encodes responses.
+//! Listeners, signals and process exit belong to the binary.
 //!
-//! Reading order: [`flags`] and [`config`] (what was asked), [`context`] (what all services share), [`auth`] (who asks), [`certificate`] (who that is by TLS), [`tls`] (certificates and keys), [`status`] (the one table of errors), [`respond::reply`]
-//! (and [`respond::chunked_reply`]), [`quota`], [`tenants`] (quotas by prefix), [`overload`] (who is refused in a flood), [`timeline`] (why a request is slow), [`watch`] (who watches what), [`grpc`] (the services), [`json`] (their messages for browsers and scripts), [`life`] (a member from its start to its end in order), [`corruption`] (members that hold different data), [`cluster::election`] and [`cluster::publish`] (what it does and tells after a start), [`maintenance::auto_compact`] and
-//! [`maintenance::first_defragment`] (maintenance that nobody asks for).
+//! Suggested reading order:
+//! - [`flags`], [`config`]: command line and configuration
+//! - [`context`]: state shared by all services
+//! - [`auth`], [`certificate`]: caller identity, from tokens or TLS certificates
+//! - [`tls`]: certificates and keys
+//! - [`status`]: the single table of gRPC errors
+//! - [`respond::reply`], [`respond::chunked_reply`]: response encoding
+//! - [`quota`], [`tenants`]: the backend quota and per-prefix quotas
+//! - [`overload`]: load shedding
+//! - [`timeline`]: latency breakdown of slow requests
+//! - [`watch`]: watchers and event fan-out
+//! - [`grpc`]: the services
+//! - [`json`]: their messages as JSON, for browsers and scripts
+//! - [`life`]: a member from startup to graceful shutdown
+//! - [`corruption`]: detection of inconsistent members
+//! - [`cluster::election`], [`cluster::publish`]: the first election and attribute publication after startup
+//! - [`maintenance::auto_compact`], [`maintenance::first_defragment`]: automatic maintenance
 #![cfg_attr(fuzzing, allow(dead_code, reason = "only `main` uses parts of the binary's modules"))]
 
 pub mod auth;

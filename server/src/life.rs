@@ -1,7 +1,9 @@
-//! One life of a member that has booted: its parts begin, it publishes itself, serves, and ends in order. The binary and the simulator live it alike, so that the end is played, too.
+//! The lifecycle of a booted member: start its workers, publish its attributes, serve, and shut down gracefully. The
+//! binary and the simulator share this code, so shutdown is simulated too.
 //!
-//! Clients are served only after the member has published itself. At the end it first hands over what others can go on with, while it still serves: the leadership, and what leases have left. Then go
-//! the clients, the driver, the other members, the parts that write, and, once the key index is saved, the lock on the data directory.
+//! Clients are served only after the member has published its attributes. On shutdown, it first transfers leadership
+//! and checkpoints lease TTLs while still serving. It then stops, in order: the clients, the driver, the peer
+//! connections and the disk writers. Finally it saves the key index and releases the data directory lock.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -26,81 +28,82 @@ use crate::corruption::periodic::{self, Comparison};
 use crate::maintenance::{auto_compact, first_defragment};
 use crate::tenants;
 
-/// How long clients may take to their end where nobody works for them any more: answers that are on their way.
+/// Grace period for responses in flight to reach clients once no more requests are processed.
 const LAST_ANSWERS: Duration = Duration::from_millis(500);
 const WRITES_POLL: Duration = Duration::from_millis(10);
 
-/// What is around a member: its threads, its clients, other members, and whoever tells it to end.
+/// The environment that a member runs in: threads, client and peer connections, and the shutdown signal.
 pub trait Host<B: Backend>: Send {
-    /// What tells a member to end.
+    /// The shutdown signal.
     type Signal: Send;
 
-    /// Runs a part that works with files, which may block its thread.
+    /// Runs a worker that does file I/O and may block its thread.
     ///
     /// # Errors
-    /// There is no room for it.
+    /// The thread cannot be spawned.
     fn run_blocking(&mut self, name: &str, part: impl Future<Output = ()> + Send + 'static) -> io::Result<()>;
 
-    /// The same for the log writer, which is woken for every write and needs no timers.
+    /// Runs the WAL writer, a blocking worker that is woken for every write and needs no timers.
     ///
     /// # Errors
-    /// As above.
+    /// The thread cannot be spawned.
     fn run_log_writer(&mut self, name: &str, writer: impl Future<Output = ()> + Send + 'static) -> io::Result<()> {
         self.run_blocking(name, writer)
     }
 
-    /// Lets other threads go before the calling one, which is that of a part that blocks.
+    /// Lowers the scheduling priority of the calling thread, which must belong to a blocking worker.
     fn give_way() {}
 
-    /// Runs the driver, which the parts that block wake all the time.
+    /// Runs the driver, which the blocking workers wake frequently.
     fn run_driver<T: Send + 'static>(&mut self, driver: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
         tokio::spawn(driver)
     }
 
-    /// Waits until the member is told to end. May be given up and asked again.
+    /// Waits for the shutdown signal. Cancel safe.
     fn signal(&mut self) -> impl Future<Output = Self::Signal> + Send;
 
-    /// Serves clients from now on.
+    /// Starts serving clients.
     fn serve(&mut self, member: &ServerContext<B>);
 
-    /// Lets no more requests in, and waits for those that are there. Given up when it takes too long, or nobody is left to answer them.
+    /// Stops accepting requests and waits for those in flight. Cancelled if that takes too long or the driver has
+    /// stopped.
     fn drain(&mut self) -> impl Future<Output = ()> + Send;
 
-    /// Waits until other members have heard the driver's last words, and leaves them.
+    /// Flushes the driver's last messages to the peers, then closes the peer connections.
     fn disconnect(&mut self) -> impl Future<Output = ()> + Send;
 }
 
-/// How a life ended well.
+/// Why a member exited normally.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Ended<S> {
-    /// The member was told to end.
+    /// It received a shutdown signal.
     Signal(S),
     /// It was removed from the cluster.
     Removed,
 }
 
-/// How it ended otherwise.
+/// Why a member exited abnormally.
 #[derive(Debug)]
 pub enum Failure {
-    /// The machine failed.
+    /// A fatal local error, such as a disk failure.
     Fault(Fault),
-    /// The process did.
+    /// A thread could not be spawned, or the driver task failed.
     Process(io::Error),
-    /// The member holds other data than its cluster, and was asked not to start then.
+    /// The initial corruption check found that this member's data differs from the cluster's.
     Inconsistent(Inconsistent),
 }
 
-/// What decides how long a life lasts.
+/// The handles that determine when the member stops.
 struct Engine {
     driver: JoinHandle<Result<driver::Ended, Fault>>,
     faults: mpsc::Receiver<Fault>,
     stop: oneshot::Sender<()>,
 }
 
-/// Runs the parts of a member, and `receiver`, until somebody or something ends it.
+/// Runs the member's workers and `receiver` until a signal, a removal or a failure stops the member.
 ///
 /// # Errors
-/// The machine or the process failed. The member ended in order as far as it could.
+/// A fatal local error or a process failure. The member was shut down as cleanly as possible.
 pub async fn live<D: Disk, B: Backend, H: Host<B>>(
     parts: Assembled<D, B>,
     receiver: SnapshotReceiver<D>,
@@ -126,7 +129,7 @@ pub async fn live<D: Disk, B: Backend, H: Host<B>>(
     host.run_log_writer("detcd-wal", writer).map_err(Failure::Process)?;
     let writing =
         [written, run_to_end(host, "detcd-store", committer.run())?, run_to_end(host, "detcd-install", installing)?];
-    // These end with those who ask them, and have nothing to bring to an end.
+    // These workers exit when their handles are dropped, and need no shutdown step.
     host.run_blocking("detcd-copy", copier.run()).map_err(Failure::Process)?;
     host.run_blocking("detcd-receiver", receiver.run()).map_err(Failure::Process)?;
     host.run_blocking("detcd-wal-read", entry_reader.run()).map_err(Failure::Process)?;
@@ -134,11 +137,11 @@ pub async fn live<D: Disk, B: Backend, H: Host<B>>(
     tokio::spawn(compactor.run());
     tokio::spawn(snapshot_sender.run());
     tokio::spawn(fanout.run());
-    // Ends by itself once the driver is gone.
+    // Exits by itself once the driver has stopped.
     tokio::spawn(lessor.run());
     let engine = Engine { driver, faults: parts.faults, stop: parts.stop };
     let ended = serve(&parts.member, engine, config, host).await;
-    // The driver is gone, and with it the other ends of their queues.
+    // The driver has stopped and closed the writers' queues, so they exit.
     for part in writing {
         let _ = part.await;
     }
@@ -150,7 +153,7 @@ pub async fn live<D: Disk, B: Backend, H: Host<B>>(
     ended
 }
 
-/// Writes what speeds up the next start, and what etcd needs if the next start may be its own.
+/// Saves the key index to speed up the next start. Also exports the store if etcd may run on this directory next.
 async fn save_at_stop<D: Disk, B: Backend>(disk: &D, store: &Store<B>, data: &Data) {
     if data.exports_on_stop || store.membership().downgrade().enabled {
         tracing::info!("exporting the store for etcd");
@@ -165,7 +168,7 @@ async fn save_at_stop<D: Disk, B: Backend>(disk: &D, store: &Store<B>, data: &Da
     store.save_index(disk, &data.places.key_index()).await;
 }
 
-/// Runs a part that blocks. What it answers with ends when the part does.
+/// Runs a blocking worker. The returned receiver resolves when the worker exits.
 fn run_to_end<B: Backend>(
     host: &mut impl Host<B>,
     name: &str,
@@ -176,7 +179,7 @@ fn run_to_end<B: Backend>(
     Ok(ended)
 }
 
-/// A part, and what ends when it does.
+/// Wraps a worker, and returns a receiver that resolves when the worker exits.
 fn with_end(part: impl Future<Output = ()>) -> (impl Future<Output = ()>, oneshot::Receiver<()>) {
     let (running, ended) = oneshot::channel();
     let part = async move {
@@ -186,7 +189,7 @@ fn with_end(part: impl Future<Output = ()>) -> (impl Future<Output = ()>, onesho
     (part, ended)
 }
 
-/// From the first word to the others to the driver's end.
+/// Runs from publishing the member's attributes until the driver has stopped.
 async fn serve<B: Backend, H: Host<B>>(
     member: &ServerContext<B>,
     mut engine: Engine,
@@ -224,16 +227,16 @@ async fn serve<B: Backend, H: Host<B>>(
     let mut last = Ok(());
     tokio::select! {
         biased;
-        // First, so that clients are told to use other members before their streams end.
+        // Polled first, so that clients are told to use other members before their streams end.
         () = host.drain() => {}
         () = end_requests(member, is_graceful) => {}
-        // What clients still wait for will not come.
+        // Without the driver, pending requests can never complete.
         ended = &mut engine.driver, if !is_gone => {
             is_gone = true;
             last = outcome(ended).map(drop);
         }
     }
-    // If it still leads, there is no transferee, and the next leader may be its own next life.
+    // If this member is still the leader, there was no transferee. The next leader may be this member after a restart.
     member.remember_leases().await;
     drop(engine.stop);
     if !is_gone {
@@ -258,7 +261,7 @@ async fn end_requests<B: Backend>(member: &ServerContext<B>, is_graceful: bool) 
     tokio::time::sleep(LAST_ANSWERS).await;
 }
 
-/// Begins what a member does for itself and its cluster once it serves.
+/// Starts the background tasks that run once the member serves clients.
 fn look_after<B: Backend>(member: &ServerContext<B>, config: &Config) {
     if let Some(retention) = config.store.retention {
         tokio::spawn(auto_compact::run(member.clone(), retention));
@@ -279,7 +282,7 @@ fn outcome(ended: Result<Result<driver::Ended, Fault>, JoinError>) -> Result<dri
     ended.map_err(|error| Failure::Process(io::Error::other(error)))?.map_err(Failure::Fault)
 }
 
-/// What the driver's end means to its member, if nobody told it to end.
+/// Interprets a driver exit that no shutdown requested.
 fn ended_by_itself<S>(ended: Result<Result<driver::Ended, Fault>, JoinError>) -> Result<Ended<S>, Failure> {
     match outcome(ended)? {
         driver::Ended::Removed => {

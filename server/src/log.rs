@@ -1,8 +1,9 @@
-//! Log lines in the shape that etcd's operators and their tools know: one JSON object a line, or tabs for the eye.
+//! The server log, in etcd's formats: one JSON object per line, or tab-separated console output.
 //!
-//! Invariant: a line is written whole or not at all, and a log that cannot be written never stops the member.
-//! There are two ways in and one way out: [`Log::write`] for what the composition root says itself (it needs severities and lists
-//! that `tracing` does not have), and a `tracing` layer for everybody else.
+//! Invariant: a line is written completely or not at all, and a failing log output never stops the member.
+//!
+//! There are two entry points. The composition root calls [`Log::write`], because it needs severities and list fields
+//! that `tracing` lacks. All other code logs through a `tracing` layer.
 
 mod journal;
 mod output;
@@ -28,16 +29,13 @@ pub use queue::LineQueue;
 use recent::RecentLines;
 pub use rotate::Rotation;
 
-/// How much a line matters. Ordered: later ones matter more.
+/// The log level, in ascending order of severity.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Severity {
-    /// For whoever debugs.
     Debug,
-    /// What happens.
     Info,
-    /// What an operator should look at.
+    /// Needs an operator's attention.
     Warn,
-    /// What went wrong.
     Error,
     /// Only a threshold; nothing is logged at it.
     DPanic,
@@ -47,27 +45,24 @@ pub enum Severity {
     Fatal,
 }
 
-/// How a line looks.
+/// The value of `--log-format`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Format {
-    /// One JSON object.
+    /// One JSON object per line.
     Json,
-    /// Columns with tabs between them.
+    /// Tab-separated columns.
     Console,
 }
 
-/// One line, without its time and place.
+/// A log record without its timestamp and caller.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Line {
-    /// How much it matters.
     pub severity: Severity,
-    /// What happened.
     pub message: String,
-    /// The particulars.
     pub fields: Vec<(&'static str, Value)>,
 }
 
-/// The log. Clones share it.
+/// A handle to the server log. Clones share the output.
 #[derive(Clone)]
 pub struct Log {
     threshold: Severity,
@@ -77,13 +72,13 @@ pub struct Log {
 
 struct Sink {
     output: Box<dyn Write + Send>,
-    /// Lines that it refused since the last one that it took.
+    /// Lines dropped since the last successful write.
     lost: u64,
     recent: RecentLines,
 }
 
 impl Severity {
-    /// Reads `--log-level`; `None` for a word that is none.
+    /// Parses `--log-level`. Returns `None` for an unknown level.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         Some(match text.to_ascii_lowercase().as_str() {
@@ -98,7 +93,7 @@ impl Severity {
         })
     }
 
-    /// The word in the line.
+    /// The level as it appears in the log.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -123,13 +118,13 @@ impl Severity {
 }
 
 impl Line {
-    /// A line without particulars.
+    /// Creates a line without fields.
     #[must_use]
     pub fn new(severity: Severity, message: impl Into<String>) -> Self {
         Self { severity, message: message.into(), fields: Vec::new() }
     }
 
-    /// The same line with one more of them.
+    /// Adds a field.
     #[must_use]
     pub fn with(mut self, name: &'static str, value: impl Into<Value>) -> Self {
         self.fields.push((name, value.into()));
@@ -138,7 +133,7 @@ impl Line {
 }
 
 impl Log {
-    /// A log of these lines to this sink.
+    /// Creates a log that writes lines at or above `threshold` to `sink`.
     #[must_use]
     pub fn new(threshold: Severity, format: Format, sink: Box<dyn Write + Send>) -> Self {
         Self {
@@ -148,7 +143,7 @@ impl Log {
         }
     }
 
-    /// Writes one line, with the place of the caller.
+    /// Writes one line with the caller's source location.
     #[track_caller]
     pub fn write(&self, line: &Line) {
         let place = Location::caller();
@@ -174,15 +169,15 @@ impl Log {
         sink.lost = if sink.output.write_all(text.as_bytes()).is_ok() { 0 } else { sink.lost + 1 };
     }
 
-    /// The newest lines, whether their output took them or not.
+    /// The most recent lines, including those that could not be written.
     #[must_use]
     pub fn recent(&self) -> String {
         self.sink.lock().unwrap_or_else(PoisonError::into_inner).recent.text()
     }
 
-    /// Gives lines that still wait a last chance, before the process ends.
+    /// Flushes queued lines before the process exits.
     pub fn flush(&self) {
-        // There is nobody else to tell.
+        // There is nowhere to report a logging failure.
         let _ = self.sink.lock().unwrap_or_else(PoisonError::into_inner).output.flush();
     }
 }
@@ -220,7 +215,7 @@ impl<S: Subscriber> Layer<S> for Log {
     }
 }
 
-/// Takes the fields of an event into a line.
+/// Collects the fields of an event into a line.
 struct Fields<'a>(&'a mut Line);
 
 impl Fields<'_> {
@@ -287,7 +282,7 @@ fn console(line: &Line, caller: &str, time: &str) -> String {
     text
 }
 
-/// The file's name with its folder, and the line: `server/main.rs:64`. The `src` between them says nothing.
+/// Formats a source location as directory, file and line, omitting `src`: `server/main.rs:64`.
 fn short_place(file: &str, line: u32) -> String {
     let mut parts = file.rsplit(['/', '\\']).filter(|part| *part != "src" && !part.is_empty());
     let name = parts.next().unwrap_or(file);
@@ -308,7 +303,8 @@ pub fn timestamp(now: SystemTime) -> String {
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{:06}Z", since.subsec_micros())
 }
 
-/// Year, month and day of a count of days since 1970, in eras of 400 years that begin in March, so that the leap day comes last.
+/// Converts days since 1970 to year, month and day. Works in 400-year eras that start in March, so that the leap day
+/// comes last.
 fn civil(days: u64) -> (u64, u64, u64) {
     let shifted = days + 719_468;
     let (era, day_of_era) = (shifted / 146_097, shifted % 146_097);
@@ -329,7 +325,7 @@ mod tests {
 
     use super::*;
 
-    /// A sink that remembers.
+    /// An in-memory sink.
     #[derive(Clone, Default)]
     struct Memory(Arc<Mutex<Vec<u8>>>);
 

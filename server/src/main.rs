@@ -1,7 +1,12 @@
-//! The binary `detcd`: the composition root. Threads, runtimes, listeners and signals are here, and this is the only place that exits.
+//! The `detcd` binary and composition root. It owns threads, runtimes, listeners and signals, and is the only place
+//! that exits the process.
 //!
-//! Exit codes: 0 after `--help`, `--version`, or a signal to process 1; 1 when a start is refused or the machine fails; 2 for a command line that
-//! cannot be read. A member that is told to end by a signal ends by that signal, as etcd does.
+//! Exit codes:
+//! - 0: after `--help`, `--version`, or a shutdown signal when running as PID 1
+//! - 1: startup was refused, or a fatal local error occurred
+//! - 2: the command line is invalid
+//!
+//! Otherwise, like etcd, a member stopped by a signal terminates by that signal.
 
 mod discovery;
 #[cfg(test)]
@@ -59,7 +64,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Prints what was asked for; a closed pipe is nobody's failure.
+/// Prints help or version text. A closed pipe is not an error.
 fn print(stdout: &str, stderr: &str) -> ExitCode {
     let _ = std::io::stdout().write_all(stdout.as_bytes());
     let _ = std::io::stderr().write_all(stderr.as_bytes());
@@ -98,7 +103,8 @@ fn start(config: &Config, told: &Told, lines: &[Line], settings: Vec<String>) ->
     if ended.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Earlier builds replaced invalid UTF-8 in `--data-dir` with U+FFFD. A member that ran so must not start empty.
+/// Earlier builds replaced invalid UTF-8 in `--data-dir` with U+FFFD. A member that ran with such a path must not start
+/// with an empty directory.
 fn check_mangled_data_dir(config: &Config) -> Result<(), Line> {
     let data_dir = &config.data.places.data_dir;
     let mangled = data_dir.to_string_lossy();
@@ -120,10 +126,10 @@ fn lock_memory(config: &Config) -> Result<(), Line> {
     })
 }
 
-/// Ends as the signal would have ended a process that does not know it. Process 1 has no default action, and exits well.
+/// Terminates the process with the signal's default action. PID 1 has no default action, so it exits with code 0.
 fn end_by(signal: i32) {
     if std::process::id() != 1 {
-        // Comes back only if the signal has no default action that ends a process.
+        // Returns only if the signal's default action does not terminate the process.
         let _ = signal_hook::low_level::emulate_default_handler(signal);
     }
     signal_hook::low_level::exit(0);

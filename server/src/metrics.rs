@@ -1,6 +1,7 @@
-//! Metrics with etcd's names, types and labels, for what exists. Values that the member keeps anyway are read at scrape time.
+//! Prometheus metrics with etcd's names, types and labels, for the features that detcd has. Values that the member
+//! already tracks are read at scrape time.
 //!
-//! The registry is a value, not a global: two members in one process would not share it.
+//! The registry is not global, so two members in one process do not share it.
 
 mod alarms;
 mod auth;
@@ -40,15 +41,13 @@ pub(crate) struct Metrics {
     inner: Arc<Inner>,
 }
 
-/// What is counted elsewhere in the process.
+/// Counters that other components of the process maintain.
 pub(crate) struct Sources {
-    /// By the parts that write to the disk.
     pub(crate) written: DiskStats,
-    /// Of the talk with other members.
     pub(crate) peers: Arc<PeerCounters>,
-    /// Of connections, by listener.
+    /// Connection limits and counters, one per listener.
     pub(crate) places: Vec<Arc<Places>>,
-    /// Who is told of requests besides.
+    /// Receives sampled requests if tracing is enabled.
     pub(crate) tracer: Option<Arc<Tracer>>,
 }
 
@@ -64,7 +63,7 @@ struct Inner {
     health: Health,
 }
 
-/// What those were told who asked whether the member is well.
+/// Results of health checks.
 struct Health {
     success: IntCounter,
     failures: IntCounter,
@@ -72,7 +71,7 @@ struct Health {
     checks: IntCounterVec,
 }
 
-/// Scrapes themselves.
+/// Metrics about the `/metrics` handler itself.
 #[derive(Default)]
 struct Scrapes {
     answered: AtomicU64,
@@ -88,7 +87,7 @@ impl Scrapes {
     }
 }
 
-/// Gauges that are set when somebody scrapes.
+/// Metrics that are updated at scrape time.
 struct Sampled {
     has_leader: IntGauge,
     is_leader: IntGauge,
@@ -104,7 +103,6 @@ struct Sampled {
     cluster_version: IntGaugeVec,
 }
 
-/// What is told about watching.
 struct Watching {
     streams: IntGauge,
     watchers: IntGauge,
@@ -114,7 +112,7 @@ struct Watching {
     failures: IntCounterVec,
 }
 
-/// Makes and registers one metric.
+/// Creates and registers metrics.
 struct Maker<'a>(&'a Registry);
 
 impl Maker<'_> {
@@ -142,7 +140,7 @@ impl Maker<'_> {
 }
 
 impl Metrics {
-    /// The metrics of `member`; those of its starts begin where the journal left them.
+    /// Creates the metrics of `member`. The startup counters continue from the persisted values in `journal`.
     pub(crate) fn new<B: Backend>(
         member: &ServerContext<B>,
         journal: &StartCounters,
@@ -176,30 +174,30 @@ impl Metrics {
         Self { inner: Arc::new(inner) }
     }
 
-    /// What is counted of gRPC.
+    /// The gRPC counters.
     pub(crate) fn rpcs(&self) -> &Arc<Rpcs> {
         &self.inner.rpcs
     }
 
-    /// Clients are served.
+    /// Records how long the member took to become ready for clients.
     pub(crate) fn ready(&self, seconds: f64) {
         self.inner.ready_seconds.set(seconds);
     }
 
-    /// `/health` was answered.
+    /// Records the result of a `/health` request.
     pub(crate) fn on_health(&self, healthy: bool) {
         let health = &self.inner.health;
         if healthy { health.success.inc() } else { health.failures.inc() }
     }
 
-    /// A check of `/livez` or `/readyz` was made.
+    /// Records the result of a `/livez` or `/readyz` check.
     pub(crate) fn on_check(&self, kind: &str, name: &str, passed: bool) {
         self.inner.health.check.with_label_values(&[kind, name]).set(i64::from(passed));
         let status = if passed { "success" } else { "error" };
         self.inner.health.checks.with_label_values(&[kind, name, status]).inc();
     }
 
-    /// The text of a scrape.
+    /// Renders all metrics in the Prometheus text format.
     pub(crate) async fn text<B: Backend>(&self, member: &ServerContext<B>) -> String {
         let certificates = tls::states(&self.inner.sources.places).await;
         self.inner.sampled.sample(member);
@@ -391,7 +389,7 @@ impl Watching {
     }
 }
 
-/// Brings a counter up to a count that is kept elsewhere.
+/// Advances a counter to a total that is tracked elsewhere.
 fn raise(counter: &IntCounter, count: u64) {
     counter.inc_by(count.saturating_sub(counter.get()));
 }

@@ -1,6 +1,7 @@
-//! Who is refused when a member has more requests than it can take: those who cause it.
+//! Load shedding: an overloaded member rejects the clients that cause the overload.
 //!
-//! Requests of a connection that has many under way get `too many requests`. All others wait for room: probes, an operator's tool, the member itself, clients that ask for little.
+//! Requests on a connection with many requests in flight get `too many requests`. All others wait for capacity: probes,
+//! operator tools, the member itself and light clients.
 
 use std::time::Duration;
 
@@ -10,12 +11,12 @@ use tonic::Status;
 
 use crate::status;
 
-/// Between two attempts of a request that the driver refused because apply or followers lag.
+/// Delay before retrying a request that the driver rejected because apply or the followers are lagging.
 const PAUSE: Duration = Duration::from_millis(5);
-/// Attempts after which it is refused after all: that is no flood, but a disk that is stuck.
+/// After this many attempts the request is rejected anyway, since the cause is a stuck disk rather than a flood.
 const ATTEMPTS_MAX: usize = 400;
 
-/// Goes with a request whose connection has [many streams](detcd_io::limits::BUSY_CONNECTION_STREAMS) open.
+/// Request extension that marks a connection with [many streams](detcd_io::limits::BUSY_CONNECTION_STREAMS) open.
 #[derive(Clone, Copy, Debug)]
 pub struct BusyConnection;
 
@@ -26,7 +27,8 @@ pub fn over_budget(memory: &MemoryBudget, consumer: Consumer) -> Status {
     status::status(status::unanswered(ProposeError::TooManyRequests))
 }
 
-/// Asks the driver, and again while it has too many requests, if the caller may wait. What it refuses for that was not carried out.
+/// Submits a request to the driver, and retries on `TooManyRequests` if the caller may wait. This is safe because such
+/// a request was not executed.
 pub(crate) async fn retry<T, F>(when_full: WhenFull, ask: impl Fn() -> F) -> Result<T, ProposeError>
 where
     F: Future<Output = Result<T, ProposeError>>,

@@ -1,7 +1,8 @@
-//! The backend quota: how large the store may grow before writes are refused.
+//! The backend quota: how large the store may grow before writes are rejected.
 //!
-//! It depends on the size of a local file, so it is this member's affair and not the log's: it is checked before a request is proposed, and again when
-//! it is answered. Who finds the store full raises the replicated alarm, and from then on every member refuses what costs anything until the alarm is lowered.
+//! It depends on the size of a local file, so each member enforces it outside the Raft log: once before a request is
+//! proposed, and again before it is answered. A member that finds its store full raises the replicated NOSPACE alarm.
+//! From then on, every member rejects requests with a non-zero cost until the alarm is disarmed.
 
 use detcd_core::command::AlarmKind;
 use detcd_core::command::{PutRequest, TxnRequest};
@@ -22,31 +23,29 @@ use crate::status;
 pub struct Cost(u64);
 
 impl Cost {
-    /// Of a put.
     #[must_use]
     pub fn of_put(request: &PutRequest) -> Self {
         Self(quota::put_cost(request))
     }
 
-    /// Of a transaction.
     #[must_use]
     fn of_txn(request: &TxnRequest) -> Self {
         Self(quota::txn_cost(request))
     }
 
-    /// Of a new lease.
+    /// The cost of granting a lease.
     pub const LEASE: Self = Self(quota::LEASE_COST);
 }
 
-/// Whether a store of so many bytes takes this on. The size is that of the last commit, as in etcd.
+/// Whether `cost` fits in the quota. As in etcd, `allocated` is the size at the last commit.
 fn fits(allocated: u64, cost: Cost, quota_bytes: i64) -> bool {
-    // Below zero: no quota.
+    // A negative value disables the quota.
     let Ok(quota) = u64::try_from(quota_bytes) else { return true };
     cost.0 == 0 || allocated.saturating_add(cost.0) < quota
 }
 
 impl<B: Backend> ServerContext<B> {
-    /// Refuses what the store has no room for, and raises the alarm. Called before anything else is looked at.
+    /// Rejects a request that would exceed the quota, and raises the alarm. Runs before any other validation.
     ///
     /// # Errors
     /// `database space exceeded`.
@@ -58,7 +57,8 @@ impl<B: Backend> ServerContext<B> {
         Err(status::status(status::rejected(Rejected::NoSpace)))
     }
 
-    /// The same for a request that was carried out: it stays so, but its client learns that there is no room for more.
+    /// Repeats the check after a request was applied. The write stays in effect, but the client learns that the store
+    /// is full.
     ///
     /// # Errors
     /// `database space exceeded`.
@@ -77,7 +77,6 @@ impl<B: Backend> ServerContext<B> {
         fits(self.store().size().for_quota(), cost, self.limits().quota_bytes + one_more)
     }
 
-    /// What a transaction would add.
     #[must_use]
     pub fn cost_of_txn(&self, request: &TxnRequest) -> Cost {
         if mutated!(QuotaForgetsTxn) { Cost(0) } else { Cost::of_txn(request) }
@@ -89,7 +88,8 @@ impl<B: Backend> ServerContext<B> {
             member_id: self.identity().member.0,
             alarm: pb::AlarmType::Nospace.into(),
         };
-        // The client is refused whether it succeeds or not. Boxed, or every write would pay with a larger future.
+        // The request is rejected whether or not this succeeds. Boxed, because it would otherwise enlarge the future of
+        // every write.
         if let Err(status) = Box::pin(self.propose(&Caller::MEMBER, Field::Alarm, &request)).await {
             tracing::warn!(%status, "the alarm of a full store could not be raised");
         }

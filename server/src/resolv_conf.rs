@@ -13,14 +13,14 @@ pub fn system() -> ResolvConf {
     parse(&String::from_utf8_lossy(&std::fs::read("/etc/resolv.conf").unwrap_or_default()))
 }
 
-/// The library stops at the first word that it does not know, so it gets one setting at a time.
+/// The `domain` crate stops at the first unknown keyword, so each setting is passed to it separately.
 fn parse(text: &str) -> ResolvConf {
     let mut conf = ResolvConf::new();
     let mut apply = |setting: String| drop(conf.parse(&mut setting.as_bytes()));
     for line in text.lines() {
         let words: Vec<_> = line.split(['#', ';']).next().unwrap_or_default().split_whitespace().collect();
         match words[..] {
-            // The library would look a host name up.
+            // The crate would try to resolve a host name.
             ["nameserver", address, ..] if address.split('%').next().is_some_and(|ip| ip.parse::<IpAddr>().is_ok()) => {
                 apply(format!("nameserver {address}"));
             }
@@ -34,10 +34,10 @@ fn parse(text: &str) -> ResolvConf {
     conf
 }
 
-/// The targets (`host:port`) of the first name of the search list that has SRV records.
+/// The targets (`host:port`) of the first name in the search list that has SRV records.
 ///
 /// # Errors
-/// None of them has. The text names a failed query, if there was one.
+/// No name has SRV records. The message names a failed query, if there was one.
 pub async fn lookup_srv(name: &str, conf: &ResolvConf) -> Result<Vec<String>, String> {
     let (resolver, mut cause) = (StubResolver::from_conf(conf.clone()), format!("{name} has no records"));
     for candidate in candidates(name, conf) {
@@ -56,7 +56,7 @@ async fn targets(resolver: &StubResolver, name: &str) -> Result<Vec<String>, Box
     let mut targets = Vec::new();
     for record in answer.answer()?.limit_to::<Srv<_>>() {
         let record = record?.into_data();
-        // The root says that there is no such service.
+        // A target of `.` means that the service is not available.
         if !record.target().is_root() {
             targets.push(format!("{}:{}", record.target(), record.port()));
         }

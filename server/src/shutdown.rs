@@ -10,7 +10,7 @@ impl<B: Backend> ServerContext<B> {
     /// Runs a long-lived request until the member shuts down.
     ///
     /// # Errors
-    /// The request's own, or `Unavailable`, after which clients resume at another member.
+    /// The request's own error, or `Unavailable`, after which clients resume on another member.
     pub async fn until_shutdown<T>(&self, request: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
         tokio::select! {
             biased;

@@ -1,6 +1,6 @@
-//! Sizes and counts as people write them: `4096`, `10_000`, `500mb`, `1.5 GiB`, `256Mi`.
+//! Parses human-readable sizes and counts: `4096`, `10_000`, `500mb`, `1.5 GiB`, `256Mi`.
 
-/// A whole number, or a number with a decimal (k, M, G, T) or binary (Ki, Mi, Gi, Ti) unit, in any letter case.
+/// Parses an integer, or a number with a decimal (k, M, G, T) or binary (Ki, Mi, Gi, Ti) unit. Case-insensitive.
 #[must_use]
 pub fn parse(text: &str) -> Option<u64> {
     let text = text.to_ascii_lowercase().replace([' ', '_'], "");

@@ -1,6 +1,7 @@
-//! The one table from refusals to what clients see: a gRPC code and etcd's text.
+//! Maps errors to the gRPC code and etcd message that clients see.
 //!
-//! etcd's clients recognise errors by their text, so the texts are protocol: `tests/golden/errors.tsv` holds them.
+//! etcd's clients recognise errors by their message, so the messages are part of the protocol. They are listed in
+//! `tests/golden/errors.tsv`.
 
 use detcd_core::raft::Refusal;
 use detcd_core::reply::Rejected;
@@ -10,66 +11,66 @@ use tonic::{Code, Status};
 
 use crate::watch::outbox::WatchRefusal;
 
-/// A refusal that no member shares with the others: this server's own.
+/// An error that this member decides locally, as opposed to a rejection by the replicated state machine.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Refused {
     /// The encoded request is larger than `--max-request-bytes`.
     TooLarge,
-    /// No leader is known and the client asked for one (metadata `hasleader`).
+    /// No leader is known and the client requires one (metadata `hasleader`).
     NoLeader,
-    /// A linearizable read or membership question took longer than the request timeout.
+    /// A linearizable read or membership request exceeded the request timeout.
     Timeout,
-    /// The same, and a leader was lost shortly before this member was elected.
+    /// A timeout, where the previous leader failed shortly before this member was elected.
     TimeoutLeaderFailed,
-    /// The same, and the leader or the majority was not connected all the time.
+    /// A timeout, where the leader or a quorum was not connected throughout.
     TimeoutConnectionLost,
     /// A proposal found no leader within the request timeout.
     DeadlineExceeded,
-    /// The metadata `client-api-version` is not text.
+    /// The `client-api-version` metadata is not valid text.
     ClientApiVersion,
     /// The member is stopping.
     Stopped,
-    /// The client gave its watch stream up.
+    /// The client cancelled its watch stream.
     WatchCanceled,
-    /// The member was chosen to lead and cannot prove that it still does.
+    /// The member was elected leader, but cannot confirm that it still is.
     NotPrimary,
-    /// Only a leader does this.
+    /// The request can only be served by the leader.
     NotLeader,
-    /// Nobody, or a learner, cannot lead.
+    /// The transferee is not a member, or is a learner.
     BadTransferee,
     /// Too few members have started for this change.
     NotEnoughStarted,
     /// Too few members are connected for this change.
     Unhealthy,
-    /// Peer URLs that are none.
+    /// The peer URLs are invalid.
     BadMemberUrls,
-    /// A learner that is behind cannot vote.
+    /// A learner cannot be promoted until it has caught up.
     LearnerNotReady,
-    /// A learner does not do this.
+    /// A learner does not serve this RPC.
     Learner,
-    /// The target of a downgrade is no version.
+    /// The downgrade target is not a valid version.
     DowngradeFormat,
     /// The target of a downgrade is not one minor version below the cluster's.
     DowngradeTarget,
     /// The cluster has not agreed on a version yet.
     NoClusterVersion,
-    /// There is a downgrade already.
+    /// A downgrade is already in progress.
     DowngradeInProcess,
     /// There is no downgrade to cancel.
     NoDowngrade,
-    /// The action is none.
+    /// The requested action is unknown.
     UnknownMethod,
-    /// The key of somebody who waited for a lock is gone.
+    /// The key of a lock waiter was deleted.
     SessionExpired,
-    /// Whoever asks leads no more, or never did.
+    /// The caller is not, or is no longer, the leader of the election.
     ElectionNotLeader,
-    /// Nobody leads.
+    /// The election has no leader.
     ElectionNoLeader,
-    /// A leader's request without its key.
+    /// An election request lacks its leader key.
     NoLeaderKey,
 }
 
-/// What a rejection says to a client.
+/// The gRPC code and message for a state machine rejection.
 #[must_use]
 pub const fn rejected(why: Rejected) -> (Code, &'static str) {
     use Code::{
@@ -120,7 +121,7 @@ pub const fn rejected(why: Rejected) -> (Code, &'static str) {
     }
 }
 
-/// What a refusal of this server says to a client.
+/// The gRPC code and message for a local error.
 #[must_use]
 pub const fn refused(why: Refused) -> (Code, &'static str) {
     match why {
@@ -140,7 +141,7 @@ pub const fn refused(why: Refused) -> (Code, &'static str) {
         Refused::NotPrimary => (Code::Unknown, "not a primary lessor"),
         Refused::NotLeader => (Code::FailedPrecondition, "etcdserver: not leader"),
         Refused::BadTransferee => (Code::FailedPrecondition, "etcdserver: bad leader transferee"),
-        // Unknown on etcd's wire, too.
+        // etcd also returns Unknown here.
         Refused::NotEnoughStarted => {
             (Code::Unknown, "etcdserver: re-configuration failed due to not enough started members")
         }
@@ -167,7 +168,8 @@ pub const fn refused(why: Refused) -> (Code, &'static str) {
     }
 }
 
-/// What a request that got no answer from the log says to a client. `TooManyRequests` is Unknown on etcd's wire, too.
+/// The gRPC code and message for a request that got no result from Raft. etcd also returns Unknown for
+/// `TooManyRequests`.
 #[must_use]
 pub const fn unanswered(why: ProposeError) -> (Code, &'static str) {
     match why {
@@ -185,7 +187,7 @@ pub const fn unanswered(why: ProposeError) -> (Code, &'static str) {
     }
 }
 
-/// Why a watcher was not created: the reason in an answer, not a status.
+/// The `cancel_reason` for a watcher that was not created. It is sent in a watch response, not as a status.
 #[must_use]
 pub fn watch_refused(why: WatchRefusal) -> String {
     match why {
@@ -195,7 +197,7 @@ pub fn watch_refused(why: WatchRefusal) -> String {
             "mvcc: duplicate watch ID provided on the WatchStream".to_owned()
         }
         WatchRefusal::Denied(why) => {
-            // As Go's library writes a status. What etcd has no words for here is a lack of rights.
+            // Formatted as grpc-go formats a status. Like etcd, report any other error as permission denied.
             let (code, text) = match why {
                 Rejected::InvalidAuthToken | Rejected::AuthOldRevision | Rejected::UserEmpty => rejected(why),
                 _ => rejected(Rejected::PermissionDenied),
@@ -205,13 +207,13 @@ pub fn watch_refused(why: WatchRefusal) -> String {
     }
 }
 
-/// The status of a row of the table.
+/// Builds a status from a code and message.
 #[must_use]
 pub fn status((code, text): (Code, &'static str)) -> Status {
     Status::new(code, text)
 }
 
-/// Response metadata that tells apart refusals which share etcd's text `database space exceeded`.
+/// Response metadata that distinguishes the errors which share etcd's message `database space exceeded`.
 pub const CAUSE_KEY: &str = "detcd-cause";
 /// The member's disk is full.
 pub const CAUSE_DISK_FULL: &str = "disk-full";
@@ -228,7 +230,7 @@ pub fn no_space(cause: &'static str) -> Status {
     status
 }
 
-/// The status of a proposal that was refused or got no response.
+/// The status of a proposal that was rejected or got no result.
 #[must_use]
 pub fn of_proposal(why: ProposeError) -> Status {
     if why == ProposeError::NoSpace { no_space(CAUSE_DISK_FULL) } else { status(unanswered(why)) }

@@ -1,6 +1,6 @@
-//! Where a request meets the quotas of [tenants](detcd_core::tenant): before it is proposed, or read for.
+//! Enforces [tenant](detcd_core::tenant) quotas on a request before it is proposed or read.
 //!
-//! Invariant: nobody spends a tenant's quota on what they have no right to, and only administrators change quotas.
+//! Invariant: an unauthorized request never consumes a tenant's quota, and only administrators change quotas.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -25,15 +25,15 @@ use crate::log::repeats::Repeats;
 use crate::status;
 use crate::timeline::Phase;
 
-/// Different refusals that the log tells in a while.
+/// The most distinct rejections that are logged per rate-limit interval.
 const TOLD_MAX: usize = 32;
-/// Between two looks whether a tenant is counted.
+/// How often to check whether a tenant's usage has been counted.
 const COUNT_POLL: Duration = Duration::from_millis(10);
 
-/// What a member keeps for letting requests in.
+/// A member's state for tenant admission control.
 #[derive(Debug)]
 pub(crate) struct Admission {
-    /// From when rates are timed.
+    /// The time origin of the rate limiters.
     began: Instant,
     told: Mutex<Repeats<(Bytes, &'static str)>>,
 }
@@ -44,7 +44,7 @@ impl Default for Admission {
     }
 }
 
-/// Room for what a request writes, until it is dropped.
+/// Quota reserved for a request's writes. Released on drop.
 pub(crate) struct Reservation<'a, B: Backend>(&'a Store<B>, Demand);
 
 impl<B: Backend> Drop for Reservation<'_, B> {
@@ -53,7 +53,7 @@ impl<B: Backend> Drop for Reservation<'_, B> {
     }
 }
 
-/// A request, or an operation in one.
+/// A request, or one operation of a transaction.
 #[derive(Clone, Copy)]
 enum Part<'a> {
     Read(&'a [u8]),
@@ -83,7 +83,7 @@ impl<'a> Part<'a> {
         })
     }
 
-    /// Where there is no quota, a delete of all keys takes none away.
+    /// Whether this may change a quota. If no quotas exist, even a delete of all keys changes none.
     fn changes_quotas(self, are_any: bool) -> bool {
         match self {
             Self::Read(_) => false,
@@ -99,7 +99,7 @@ impl<'a> Part<'a> {
 }
 
 impl<B: Backend> ServerContext<B> {
-    /// Lets a valid request for keys in, or refuses it by etcd's error for a full store or for too many requests.
+    /// Admits a validated KV request, or rejects it with etcd's `database space exceeded` or `too many requests` error.
     pub(crate) async fn admit(
         &self,
         caller: &Caller,
@@ -108,7 +108,7 @@ impl<B: Backend> ServerContext<B> {
         if !self.store().has_tenants() && !Part::of(action).changes_quotas(false) {
             return Ok(None);
         }
-        // Boxed, so that a cluster without quotas does not pay with a larger future for every request.
+        // Boxed, so that a cluster without quotas does not pay for a larger future on every request.
         Box::pin(self.admit_to_tenants(caller, action)).await
     }
 
@@ -128,7 +128,8 @@ impl<B: Backend> ServerContext<B> {
             }
             let info = self.identify(caller).await.map_err(|why| status::status(status::rejected(why)))?;
             if permit::check(&self.store().view(), &info, action).is_err() {
-                // It is refused on its usual way. But a write is judged by the log, which may have a grant that is not here yet.
+                // The normal path rejects it. A write, however, is authorized at apply time, and the Raft log may hold
+                // a grant that this member has not applied yet.
                 if std::mem::replace(&mut is_up_to_date, true) || !matches!(action, Action::Apply(_)) {
                     return Ok(None);
                 }
@@ -146,7 +147,7 @@ impl<B: Backend> ServerContext<B> {
                 Err(exceeded) if is_up_to_date || exceeded.resource == Resource::Rate => {
                     return Err(self.refuse(caller, &exceeded).await);
                 }
-                // The client may just have made room, at another member.
+                // The client may just have freed space through another member.
                 Err(exceeded) => {
                     self.read_barrier(caller).await?;
                     self.wait_for_count(caller, &exceeded.prefix).await;
@@ -156,7 +157,7 @@ impl<B: Backend> ServerContext<B> {
         }
     }
 
-    /// A large delete gives its room back only once the rest is counted.
+    /// A large delete releases its quota only once the remaining keys have been counted.
     async fn wait_for_count(&self, caller: &Caller, prefix: &[u8]) {
         let end = Instant::now() + self.limits().timeout;
         let is_counting = || self.store().tenants().all().get(prefix).is_some_and(|tenant| tenant.used().is_none());
@@ -165,14 +166,14 @@ impl<B: Backend> ServerContext<B> {
         }
     }
 
-    /// A range counts where it begins, so that a busy tenant does not hold up those who read across all.
+    /// A range is attributed by its start key, so that a busy tenant does not throttle reads across all tenants.
     fn demand(&self, part: Part<'_>) -> Result<Demand, Status> {
         let touched = |key: &[u8]| {
             Demand::from_iter(self.store().tenants().of(key).map(|prefix| (prefix.clone(), Usage::default())))
         };
         match part {
             Part::Read(key) => Ok(touched(key)),
-            // A busy tenant must be able to let go of a lock. The put of the key has paid for it.
+            // A throttled tenant must still be able to release a lock. The put of the key has already paid for it.
             Part::Delete(delete) if delete.range_end.is_empty() && self.row(&delete.key).is_some() => Ok(Demand::new()),
             Part::Delete(delete) => Ok(touched(&delete.key)),
             Part::Put(put) => {
@@ -202,7 +203,7 @@ impl<B: Backend> ServerContext<B> {
         }
     }
 
-    /// One that cannot be read counts as none. If that is damage, apply meets it, too.
+    /// An unreadable row is treated as absent. If the cause is corruption, apply hits it too.
     fn row(&self, key: &[u8]) -> Option<KeyValue> {
         let view = self.store().view();
         view.row(view.key_at(key, ReadPoint::now(&view).at)?.modified).ok()
@@ -229,7 +230,7 @@ impl<B: Backend> ServerContext<B> {
 }
 
 async fn hold_back(caller: &Caller, time: Duration) {
-    // No timer is finer.
+    // Timers have a resolution of one millisecond.
     if Duration::from_millis(1) < time {
         caller.enter(Phase::Quota);
         tokio::time::sleep(time).await;
@@ -243,7 +244,7 @@ fn merge(mut all: Demand, more: Demand, join: fn(Usage, Usage) -> Usage) -> Dema
     all
 }
 
-/// Counts what tenants hold, as long as the member runs.
+/// Counts tenant usage until the member stops.
 pub(crate) async fn count<B: Backend>(member: ServerContext<B>) {
     tokio::select! {
         biased;

@@ -1,6 +1,6 @@
-//! Where a request spends its time: for the log line of a slow one, the status page, and traces.
+//! Records where a request spends its time, for the slow-request log, the status page and traces.
 //!
-//! Invariant: at each moment a request is in one phase, so the phases add up to the whole.
+//! Invariant: a request is in exactly one phase at any time, so the phases add up to its total duration.
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -10,34 +10,34 @@ use std::time::Duration;
 use detcd_io::clock::Instant;
 use detcd_io::handle::{ProposalTimes, ReadTimes};
 
-/// Changes of phase that are kept. A lock or a stream may have any number.
+/// The most phase transitions that are recorded. A lock or a stream may have any number.
 const STEPS_MAX: usize = 64;
 
-/// What a request waits for, or does.
+/// What a request is doing or waiting for.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Phase {
-    /// Its turn at the driver.
+    /// Waiting in the driver's queue.
     Queue,
-    /// This member's log.
+    /// Waiting for this member's WAL sync.
     LogSync,
-    /// The leader, or a majority.
+    /// Waiting for the leader or a quorum.
     Peers,
-    /// Its entry and those before it are applied.
+    /// Waiting for its entry, and all earlier ones, to be applied.
     Apply,
-    /// Rows are read, or the store has no room for more until it has committed.
+    /// Reading rows, or waiting for a backend commit to free capacity in the store.
     Store,
-    /// The driver, which never told what for.
+    /// Waiting for the driver, which never reported a more specific phase.
     Unanswered,
-    /// Its turn among the requests of a tenant, or among their refusals.
+    /// Throttled by a tenant's rate limit, or delayed before a quota rejection.
     Quota,
-    /// Its password is compared with the hash, after those of others.
+    /// Verifying the password hash, including the wait behind other logins.
     Password,
     /// Anything else.
     Other,
 }
 
 impl Phase {
-    /// In log lines and spans.
+    /// The name used in log lines and spans.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -53,7 +53,7 @@ impl Phase {
         }
     }
 
-    /// What to do if most of the time goes here.
+    /// Advice for the operator when this phase dominates.
     #[must_use]
     pub const fn hint(self) -> &'static str {
         match self {
@@ -80,34 +80,33 @@ impl Phase {
     }
 }
 
-/// Goes with a request. Clones share it.
+/// The phases of one request. Clones share the same record.
 #[derive(Clone, Debug)]
 pub struct Timeline(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
     client: Option<SocketAddr>,
-    /// Each phase, and when it began. Never empty.
+    /// Each phase with its start time. Never empty.
     steps: Mutex<Vec<(Phase, Instant)>>,
 }
 
 impl Timeline {
-    /// Of a request that has just come.
+    /// Starts the timeline of a request that has just arrived.
     #[must_use]
     pub fn new(client: Option<SocketAddr>, now: Instant) -> Self {
-        // Room for those of a put.
+        // Enough capacity for a put.
         let mut steps = Vec::with_capacity(10);
         steps.push((Phase::Other, now));
         Self(Arc::new(Shared { client, steps: Mutex::new(steps) }))
     }
 
-    /// From where it came.
     #[must_use]
     pub fn client(&self) -> Option<SocketAddr> {
         self.0.client
     }
 
-    /// Whether it has ended late on purpose: beyond a quota, or as a login that did not get in.
+    /// Whether the request was delayed on purpose: it exceeded a quota, or was a failed login.
     #[must_use]
     pub fn is_held_back(&self) -> bool {
         matches!(self.lock().last(), Some((Phase::Quota | Phase::Password, _)))
@@ -144,7 +143,7 @@ impl Timeline {
         since_taken.iter().for_each(|step| push(&mut steps, *step));
     }
 
-    /// The phases that took any time until `end`, in their order.
+    /// The non-empty phases up to `end`, in order.
     #[must_use]
     pub fn phases(&self, end: Instant) -> Vec<(Phase, Range<Instant>)> {
         let steps = self.lock();
@@ -157,7 +156,7 @@ impl Timeline {
             .collect()
     }
 
-    /// The time in each phase for people, the longest first, and what to do about that one.
+    /// Returns a human-readable breakdown by phase, longest first, and the hint for the longest phase.
     #[must_use]
     pub fn explain(&self, end: Instant) -> (String, &'static str) {
         let mut sums = std::collections::BTreeMap::<Phase, Duration>::new();
@@ -175,7 +174,7 @@ impl Timeline {
     }
 }
 
-/// What was over before the phase ahead of it has taken no time.
+/// Records a transition. Times never go backwards: a phase that ended before its predecessor gets zero duration.
 fn push(steps: &mut Vec<(Phase, Instant)>, (phase, at): (Phase, Instant)) {
     let at = steps.last().map_or(at, |(_, last)| at.max(*last));
     if steps.len() < STEPS_MAX {
@@ -194,7 +193,7 @@ mod tests {
         let timeline = Timeline::new(None, start);
         timeline.enter(Phase::Unanswered, at(1));
         assert_eq!(timeline.explain(at(9)).0, "unanswered 8.0ms, other 1.0ms");
-        // A follower whose own disk is the last.
+        // A follower whose own WAL sync finishes last.
         let [taken, appended, synced, committed, admitted, applied] = [4, 10, 60, 20, 67, 71].map(at);
         timeline.on_applied(ProposalTimes { taken, appended, synced, committed, admitted, applied });
         let text = "log sync 50.0ms, store 7.0ms, other members 6.0ms, apply 4.0ms, queue 3.0ms, other 2.0ms";

@@ -1,6 +1,6 @@
-//! Requests as OpenTelemetry spans: which are sampled, what their spans are, and the way to the collector.
+//! OpenTelemetry tracing of requests: sampling, span construction and export to the collector.
 //!
-//! Invariant: no request waits for the collector. What it does not take is dropped, and the log says how much.
+//! Invariant: no request waits for the collector. Spans that it does not accept are dropped, and the count is logged.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,23 +21,22 @@ use tokio::time::timeout;
 use tonic::Code;
 use tonic::transport::Channel;
 
-/// Requests whose spans wait, and those that are sent together.
+/// Limits on the traced requests that are queued, and that are exported in one batch.
 const WAITING_MAX: usize = 4_096;
 const BATCH_MAX: usize = 256;
-/// How long spans gather.
+/// How long spans accumulate between exports.
 const PAUSE: Duration = Duration::from_millis(200);
-/// For the collector's answer.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// The trace that a sampled request belongs to.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Sampled {
     trace: [u8; 16],
-    /// The client's span.
+    /// The ID of the client's span.
     parent: Option<[u8; 8]>,
 }
 
-/// A sampled request that is over.
+/// A completed sampled request.
 #[derive(Debug)]
 pub(crate) struct Traced {
     pub(crate) sampled: Sampled,
@@ -47,7 +46,7 @@ pub(crate) struct Traced {
     pub(crate) timeline: Timeline,
 }
 
-/// The requests' end of the way.
+/// Samples requests and queues them for the exporter.
 #[derive(Debug)]
 pub(crate) struct Tracer {
     per_million: u64,
@@ -57,7 +56,7 @@ pub(crate) struct Tracer {
 }
 
 impl Tracer {
-    /// A tracer, and what sends its spans until it is `closed`.
+    /// Returns a tracer, and the future that exports its spans until `closed` is set.
     pub(crate) fn new(
         asked: &Tracing,
         collector: Channel,
@@ -81,7 +80,7 @@ impl Tracer {
         (tracer, exporter.run(queue, closed))
     }
 
-    /// A client that traces decides for its own requests, as with etcd.
+    /// As in etcd, a client that sends a trace context makes the sampling decision for its own requests.
     pub(crate) fn sample(&self, headers: &HeaderMap) -> Option<Sampled> {
         if let Some((sampled, is_wanted)) = headers.get("traceparent").and_then(|value| parent(value.to_str().ok()?)) {
             return is_wanted.then_some(sampled);
@@ -100,7 +99,7 @@ impl Tracer {
         self.dice.lock().expect("a panic ends the process")
     }
 
-    /// One for the request, and below it one for each phase.
+    /// Builds a span for the request, with a child span for each phase.
     fn spans(&self, Traced { sampled, path, code, time, timeline }: Traced) -> Vec<otlp::Span> {
         let began =
             SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(time.start.elapsed());
@@ -124,7 +123,7 @@ impl Tracer {
         whole.attributes =
             vec![text("rpc.system", "grpc"), text("rpc.service", service), text("rpc.method", method), status];
         whole.attributes.extend(timeline.client().map(|client| text("client.address", &client.ip().to_string())));
-        // The other codes are the client's mistakes.
+        // The other codes are client errors.
         if matches!(
             code,
             Code::Unknown
@@ -194,7 +193,7 @@ fn text(key: &str, value: &str) -> otlp::Attribute {
     }
 }
 
-/// The trace in a `traceparent` of W3C's Trace Context, and whether it is sampled.
+/// Parses a W3C Trace Context `traceparent` header into the trace and its sampled flag.
 fn parent(header: &str) -> Option<(Sampled, bool)> {
     let mut parts = header.split('-');
     let mut next = |digits| u128::from_str_radix(parts.next().filter(|part| part.len() == digits)?, 16).ok();

@@ -1,4 +1,4 @@
-//! Who writes how much, by user and address: for `detcdctl top`. It is counted only while somebody looks.
+//! Counts writes by user and address for `detcdctl top`. Counting is active only while a client polls the result.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,22 +8,22 @@ use std::time::Duration;
 
 use detcd_io::clock::Instant;
 
-/// Writers that are told apart. Further ones count as one without name and address.
+/// The most distinct writers. Further ones share a single entry without a user or address.
 const WRITERS_MAX: usize = 4_096;
 
-/// Requests and their bytes, by user and address.
+/// Request and byte counts, by user and address.
 pub(crate) type Written = BTreeMap<(String, Option<IpAddr>), (u64, u64)>;
 
-/// Of one member.
+/// The write statistics of one member.
 #[derive(Debug, Default)]
 pub(crate) struct Writers {
     is_counting: AtomicBool,
-    /// With the time until which it is wanted.
+    /// The counts, and the time at which counting stops.
     counted: Mutex<Option<(Written, Instant)>>,
 }
 
 impl Writers {
-    /// What was written since counting began. It goes on for at least `time`.
+    /// Returns the counts since counting started, and keeps counting for at least `duration`.
     pub(crate) fn look(&self, time: Duration) -> Written {
         let (mut counted, wanted) = (self.counted.lock().expect("a panic ends the process"), Instant::now() + time);
         let (written, until) = counted.get_or_insert_with(|| (Written::new(), wanted));

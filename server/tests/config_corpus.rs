@@ -1,4 +1,4 @@
-//! The corpus of the `config` fuzz target, and what is made of it without a fuzzer: cut, spliced and changed in its words.
+//! Runs the corpus of the `config` fuzz target, and spliced and mutated variants of it, without a fuzzer.
 #![allow(clippy::unwrap_used)]
 
 use std::fs;
@@ -34,8 +34,8 @@ fn the_corpus_keeps_every_promise_and_gets_everywhere() {
     }
 }
 
-/// What a fuzzer would take long to spell: each flag, the values that a flag chooses from, and a few that rules ask for. `WRITE_SEEDS=1`
-/// writes it.
+/// The dictionary holds tokens that a fuzzer would take long to guess: every flag, the values of enum flags, and a few
+/// values that validation rules check for. `WRITE_SEEDS=1` regenerates it.
 #[test]
 fn the_dictionary_has_every_flag() {
     let mut words: Vec<String> = FLAGS.iter().map(|flag| format!("--{}=", flag.name)).collect();
@@ -69,10 +69,10 @@ fn the_dictionary_has_every_flag() {
     assert_eq!(fs::read_to_string(&path).unwrap(), text);
 }
 
-/// The table of flags in the document, from the one in the code.
+/// Renders the documentation's flag table from the flag definitions.
 fn documented() -> String {
     let mut rows = vec!["| flags | what detcd does with them |".to_owned(), "|---|---|".to_owned()];
-    // Flags of one answer share a row.
+    // Flags with the same support status share a row.
     let mut told = Vec::new();
     for flag in FLAGS.iter().filter(|flag| flag.support != Support::Built) {
         if told.contains(&flag.support) {
@@ -90,7 +90,7 @@ fn documented() -> String {
     rows.join("\n")
 }
 
-/// What the binary answers and what operators read is one table. `REWRITE=1` writes the document again.
+/// The documented flag table must match the binary's behaviour. `REWRITE=1` regenerates it.
 #[test]
 fn the_document_tells_what_becomes_of_each_flag() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/compatibility.md");
@@ -115,7 +115,7 @@ proptest! {
         let mut input = Vec::new();
         for (pick, place, byte) in picks {
             let mut line = lines[usize::from(pick) % lines.len()].to_vec();
-            // Half of the lines are changed in one byte.
+            // Half of the lines get one byte mutated.
             if place % 2 == 0 && !line.is_empty() {
                 let at = usize::from(place / 2) % line.len();
                 line[at] = byte;

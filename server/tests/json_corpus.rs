@@ -1,4 +1,4 @@
-//! The corpus of the `json` fuzz target, and what is made of it without a fuzzer: cut, spliced and with other bytes in it.
+//! Runs the corpus of the `json` fuzz target, and truncated, spliced and mutated variants of it, without a fuzzer.
 #![allow(clippy::unwrap_used)]
 
 use detcd_server::json::fuzz::ask;

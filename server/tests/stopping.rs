@@ -1,4 +1,4 @@
-//! Requests to a member that has stopped underneath them.
+//! Tests requests that are in flight or arrive after the member has stopped.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ fn config(directory: &Path) -> Box<Config> {
     }
 }
 
-/// A member in parts, none of which runs.
+/// Assembles a member without running any of its tasks.
 async fn assembled(config: &Config) -> Assembled<RealDisk, Lmdb> {
     let disk = RealDisk::default();
     let start = Start {

@@ -1,6 +1,6 @@
-//! What is asked for on the simulator's command line: the words, what each means, and which of them go together.
+//! Parses and validates the simulator's command line.
 //!
-//! Nothing that is asked for is passed over in silence: a word that would do nothing beside another one is refused.
+//! No flag is silently ignored: one that would have no effect in combination with another is rejected.
 
 use std::path::PathBuf;
 
@@ -10,7 +10,7 @@ use crate::options::Kind;
 use crate::overrides::Overrides;
 use crate::record::Lines;
 
-/// What was asked for.
+/// The parsed command line.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Arguments {
     pub(crate) seed: u64,
@@ -24,7 +24,7 @@ pub(crate) struct Arguments {
     pub(crate) wanted: Wanted,
 }
 
-/// A word, what stands behind it, and what it means.
+/// Each flag's name, value placeholder and help text.
 const WORDS: [(&str, &str, &str); 18] = [
     ("--kind", "KIND", "engine: a member below gRPC, the fastest; server: a whole server (the default);"),
     ("", "", "cluster: several members; services: several whole servers; users: with authentication"),
@@ -46,7 +46,7 @@ const WORDS: [(&str, &str, &str); 18] = [
     ("-h", "", "this text"),
 ];
 
-/// The usage.
+/// The `--help` text.
 pub(crate) fn help() -> String {
     let line = |(word, value, meaning): &(&str, &str, &str)| format!("  {:<24}{meaning}\n", format!("{word} {value}"));
     format!(
@@ -59,15 +59,14 @@ Ends with 0 if every promise was kept or every bug found, with 1 if not, and wit
     )
 }
 
-/// Whether the usage is what is wanted.
 pub(crate) fn asks_for_help(words: &[String]) -> bool {
     words.iter().any(|word| word == "--help" || word == "-h")
 }
 
-/// Reads the command line.
+/// Parses the command line.
 ///
 /// # Errors
-/// What is wrong with it.
+/// A message that describes the invalid argument.
 pub(crate) fn parse(words: &[String]) -> Result<Arguments, String> {
     let mut asked = Arguments {
         seed: 1,
@@ -94,7 +93,7 @@ pub(crate) fn parse(words: &[String]) -> Result<Arguments, String> {
             "--scoreboard" => asked.scoreboard = Some(PathBuf::from(value()?)),
             "--ledger" => asked.ledger = Some(PathBuf::from(value()?)),
             "--commit" => value()?.clone_into(&mut asked.subject.commit),
-            // The name of earlier releases.
+            // `--less` is the flag's name in earlier releases.
             "--overrides" | "--less" => asked.subject.overrides = Overrides::parse(value()?)?,
             "--report" => asked.wanted.report = true,
             "--history" => asked.wanted.history = Some(PathBuf::from(value()?)),
@@ -121,7 +120,7 @@ fn unknown(name: &str, known: &[String]) -> String {
     if known.is_empty() { NO_MUTANTS.to_owned() } else { format!("no known bug {name:?}: {}", known.join(" ")) }
 }
 
-/// A hunt for a bug that none of its runs can have finds nothing and misses nothing.
+/// Rejects a search for a mutant that this kind of run cannot trigger, because its result would be meaningless.
 fn is_hunted(name: Option<&str>, kind: Kind, hunted: &[String]) -> Result<(), String> {
     match name {
         _ if hunted.is_empty() => Err(NO_MUTANTS.to_owned()),
@@ -135,7 +134,7 @@ fn is_hunted(name: Option<&str>, kind: Kind, hunted: &[String]) -> Result<(), St
 const NO_MUTANTS: &str = "this build holds no known bugs: --mutant and --scoreboard need one with --cfg mutants";
 
 impl Arguments {
-    /// Refuses words that do not go together.
+    /// Rejects invalid flag combinations.
     fn agree(&self) -> Result<(), String> {
         let Self { count, lines, wanted, scoreboard, ledger, .. } = self;
         let refused = |is_so: bool, why: &str| if is_so { Err(why.to_owned()) } else { Ok(()) };
@@ -153,7 +152,7 @@ impl Arguments {
         Ok(())
     }
 
-    /// The ledger says of which code and which seeds, and of nothing else.
+    /// A ledger entry records only the commit and the seeds, so nothing else may affect the runs.
     fn is_for_the_ledger(&self) -> Result<(), String> {
         let Subject { overrides, mutant, commit, .. } = &self.subject;
         let why = if self.scoreboard.is_some() {
@@ -170,7 +169,7 @@ impl Arguments {
         Err(format!("nothing is entered into --ledger. {why}"))
     }
 
-    /// A hunt writes the table of its kind, of bugs that this kind hunts, and takes runs as their seeds draw them.
+    /// A mutant search needs a kind that has a scoreboard, a mutant that the kind covers, and runs without overrides.
     fn is_a_hunt(&self) -> Result<(), String> {
         let Subject { kind, overrides, mutant, .. } = &self.subject;
         if !matches!(kind, Kind::Engine | Kind::Cluster | Kind::Users | Kind::Services) {
@@ -206,7 +205,7 @@ mod tests {
             let line = format!("{word} {}", if value.is_empty() { "" } else { "1" });
             let is_known = asks_for_help(&[(*word).to_owned()]);
             assert!(is_known || !asked(&line).is_err_and(|why| why.starts_with("unknown word")), "{line}");
-            // And it takes a value where the text says so.
+            // A flag takes a value exactly when the help shows one.
             assert_eq!(!value.is_empty(), asked(word).is_err_and(|why| why.ends_with("needs a value")), "{word}");
         }
         assert!(refusal("--sed 1").starts_with("unknown word"));

@@ -1,6 +1,7 @@
-//! What the simulator's command does: campaigns of seeds, so many at a time, and what it prints of them.
+//! The simulator's command: runs a campaign of seeds in parallel and prints the results.
 //!
-//! A failure prints the one line that repeats it. The last line is the count that a campaign's ledger gets.
+//! Each failure prints the command line that reproduces it. The last line is the pass/fail count, which also goes to
+//! the ledger.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,9 +16,9 @@ use crate::failures::{Wanted, cannot_write};
 use crate::ledger::{self, Entry};
 use crate::run::Verdict;
 
-/// One run in so many is repeated to see whether its trace repeats, too.
+/// The determinism check reruns one seed in this many and compares the traces.
 const REPEAT_EVERY: u64 = 20;
-/// Failures of a campaign that are shrunk and drawn.
+/// Maximum number of failures per campaign that are shrunk and get a diagram.
 const EXPLAINED_MAX: usize = 2;
 
 /// Runs the command.
@@ -44,7 +45,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Says whether everything is as it must be.
+/// Runs the scoreboard or a campaign. Returns whether it passed.
 fn work(asked: &Arguments) -> io::Result<bool> {
     match &asked.scoreboard {
         Some(path) => crate::mutants::score(asked, path),
@@ -52,7 +53,8 @@ fn work(asked: &Arguments) -> io::Result<bool> {
     }
 }
 
-/// Runs `work` on every seed, on so many threads, until it says enough. The results come in no order.
+/// Calls `work` for `count` seeds starting at `first`, on `jobs` threads and in no particular order. Stops early once a
+/// call returns `false`.
 pub(crate) fn on_threads(jobs: u64, first: u64, count: u64, work: &(dyn Fn(u64) -> bool + Sync)) {
     let next = AtomicU64::new(0);
     std::thread::scope(|scope| {
@@ -70,13 +72,13 @@ pub(crate) fn on_threads(jobs: u64, first: u64, count: u64, work: &(dyn Fn(u64) 
     });
 }
 
-/// What runs have come to.
+/// Accumulated results of a campaign.
 #[derive(Default)]
 struct Tally {
     seconds: u64,
     operations: usize,
     failed: BTreeMap<u64, Violation>,
-    /// What was asked for cannot be written: no seed is to blame, and none is begun any more.
+    /// A failure to write a requested file. It is not attributed to a seed, and no further seed is started.
     error: Option<io::Error>,
 }
 
@@ -96,7 +98,7 @@ fn campaign(asked: &Arguments) -> io::Result<bool> {
     });
     let Tally { seconds, operations, failed, error } = tally.into_inner().expect("runs catch their panics");
     error.map_or(Ok(()), Err)?;
-    // Before failures are shrunk: their further runs are in neither sum.
+    // Measured before shrinking, so that its extra runs count toward neither total.
     let (real, busy) = (begin.elapsed().as_secs_f64(), busy_seconds());
     for (seed, violation) in failed.iter().take(EXPLAINED_MAX) {
         match asked.subject.explain(*seed, violation, &asked.wanted) {
@@ -144,10 +146,10 @@ fn one(asked: &Arguments, seed: u64) -> io::Result<Verdict> {
     Ok(verdict)
 }
 
-/// Seconds of processor time that this process has used, where the system tells: hundredths, as Linux counts them.
+/// CPU time used by this process, in seconds, if available. Linux reports it in ticks of 1/100 s.
 fn busy_seconds() -> Option<f64> {
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-    // The name in parentheses may hold anything; user and system time are the 12th and 13th words behind it.
+    // The parenthesized process name may contain anything. User and system time are the 12th and 13th fields after it.
     let mut words = stat.rsplit_once(')')?.1.split_whitespace().skip(11);
     let mut ticks = || words.next()?.parse::<f64>().ok();
     Some((ticks()? + ticks()?) / 100.0)

@@ -1,11 +1,15 @@
-//! Damage that no disk reports: bits that rot, writes that went elsewhere, syncs that were answered and not carried out, reads that bring something else.
+//! Injects silent WAL corruption: bit flips, misdirected writes, acknowledged syncs that never happened, and bad reads.
 //!
-//! It befalls the log of a member that is down, and shows at its next start: the member refuses to start and names the log, or the damage lies where
-//! nothing is read or means nothing. Behind the start the sound bytes are put back, as from a mirror, so that the run goes on; to the member that is a read that went wrong once.
+//! The WAL is corrupted while the member is down. At the next start, either the member refuses to start with an error
+//! that names the WAL, or the corrupt bytes are never read or have no meaning. The original bytes are then restored, as
+//! if from a mirror, so that the run can continue. To the member, this looks like one bad read.
 //!
-//! Not everywhere, since no log can tell everything (the atlas). Of an only voter, where its store has gone beyond: whatever is missing there, the log
-//! ends too early. Of one of several members, whose store may be ahead of its log: within an entry, where the checksum tells, and not where its record would pass for a torn one;
-//! and in the head before it, if the two share a sector.
+//! No WAL can detect every corruption, so [`CorruptionScope`] limits where it is injected:
+//!
+//! - Single voter: anywhere up to the store's applied index. Whatever is lost there, the WAL ends too early.
+//! - Member of a larger cluster, whose store may be ahead of its WAL: inside an entry record, where the checksum covers
+//!   it, unless the record would pass for a torn write. Also in the frame header, if it shares a sector with the
+//!   record.
 
 use std::path::{Path, PathBuf};
 
@@ -21,13 +25,13 @@ use crate::store::number;
 
 const HEAD_BYTES: usize = 8;
 const SECTOR_BYTES: usize = 512;
-/// Of a record: its tag and its type, which the checksum does not cover.
+/// A record's leading tag and type bytes, which the checksum does not cover.
 const UNCOVERED_BYTES: usize = 2;
-/// So far into a record its length is told, at the most.
+/// A record encodes its own length within this many leading bytes.
 const TOLD_BYTES_MAX: usize = 16;
 const ENTRY: i64 = 2;
 
-/// What has rotted, with the bytes that were there.
+/// The corrupted byte ranges, with their original contents.
 #[derive(Debug, Default)]
 pub struct Corruption(Vec<Spot>);
 
@@ -38,13 +42,13 @@ struct Spot {
     sound: Vec<u8>,
 }
 
-/// One record of the log, where it lies.
+/// The location of one WAL record.
 #[derive(Clone, Copy, Debug)]
 struct Frame {
     file: usize,
     start: usize,
     end: usize,
-    /// The index of its entry, if it holds one.
+    /// The Raft index, if this is an entry record.
     entry: Option<u64>,
 }
 
@@ -54,37 +58,37 @@ struct LogFile {
     bytes: Vec<u8>,
 }
 
-/// How far damage may go.
+/// Limits corruption to what the member can detect.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum CorruptionScope {
-    /// A member that has always been alone.
+    /// A member that has always been the only one.
     Alone,
-    /// One of several.
+    /// A member of a multi-member cluster.
     OfSeveral,
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Kind {
-    /// A bit has turned.
     Bit,
-    /// A record is not where it was written, but over another one.
+    /// A record overwrote another one and is missing from its own offset.
     Elsewhere,
-    /// From a record on nothing was written, whatever the syncs said.
+    /// Nothing was written from one record onward, although the syncs succeeded.
     Forgotten,
 }
 
 impl Machine {
-    /// Lets the log in `dir` rot. Nobody runs.
+    /// Corrupts the WAL in `dir`. The member must be down.
     pub fn rot(&self, dir: &Path, atlas: CorruptionScope, dice: &mut Entropy) {
         let mut inner = self.look();
         let files = log_files(&inner, dir);
         let frames: Vec<Frame> = files.iter().enumerate().flat_map(|(file, log)| frames(file, &log.bytes)).collect();
         let applied = number(inner.tables(), buckets::APPLIED_INDEX);
-        // Behind the last time that this entry was written, a log of which the rest is lost is as good as one that never had it.
+        // Stop at the last copy of the applied entry: a WAL truncated after it is indistinguishable from one that never
+        // held the rest.
         let Some(last) = frames.iter().rposition(|frame| frame.entry == Some(applied)) else { return };
         let frames = &frames[..=last];
         let recent = frames.len().saturating_sub(RECENT);
-        // The last record is like no other: nothing behind it tells that it is wrong.
+        // Favor the last record: it is special, because no later record can reveal its corruption.
         let first = pick(dice, &[0, 0, recent, last]);
         let frame = frames[dice.draw(first as u64, last as u64) as usize];
         let kind = match atlas {
@@ -111,14 +115,14 @@ impl Machine {
     }
 }
 
-/// How many records count as recent.
+/// Number of trailing records that count as recent.
 const RECENT: usize = 12;
 
 impl Inner {
-    /// Puts the sound bytes back. Says whether anything had rotted.
+    /// Restores the original bytes. Returns whether anything was corrupted.
     pub fn mend(&mut self) -> bool {
         let Some(Corruption(spots)) = self.image.rot.take() else { return false };
-        // What was there twice is put back in the order in which it was spoilt, backwards.
+        // Ranges may overlap, so restore them in reverse order.
         for Spot { inode, offset, sound } in spots.into_iter().rev() {
             if let Some(content) = self.image.content_of(inode)
                 && offset + sound.len() <= content.bytes().len()
@@ -139,7 +143,7 @@ fn log_files(inner: &Inner, dir: &Path) -> Vec<LogFile> {
     with_inode.collect()
 }
 
-/// The records of a file, by the rules of the format alone.
+/// Parses the records of a WAL file from the format alone, without the production reader.
 fn frames(file: usize, bytes: &[u8]) -> Vec<Frame> {
     let (mut found, mut start) = (Vec::new(), 0);
     while let Some(head) = bytes.get(start..start + HEAD_BYTES) {
@@ -157,7 +161,7 @@ fn frames(file: usize, bytes: &[u8]) -> Vec<Frame> {
     found
 }
 
-/// The record with one bit turned: as a change at a place.
+/// Flips one bit of the record. Returns `(offset, bytes)` patches, or none if the record is out of scope.
 fn turned(
     frame: Frame,
     bytes: &[u8],
@@ -171,7 +175,7 @@ fn turned(
         CorruptionScope::OfSeveral if frame.entry.is_none() || is_last && has_empty_sector(bytes, body, frame.end) => {
             return Vec::new();
         }
-        // There the record tells its length, too, and the disk wrote both at once.
+        // The record also encodes its length within this sector, and the disk wrote both atomically.
         CorruptionScope::OfSeveral
             if (1..=SECTOR_BYTES - TOLD_BYTES_MAX).contains(&(body % SECTOR_BYTES)) && chance(dice, 300) =>
         {
@@ -180,13 +184,13 @@ fn turned(
         CorruptionScope::OfSeveral => body + UNCOVERED_BYTES,
     };
     let until = if from == frame.start { body } else { frame.end };
-    // Of a head, its top byte as often as all others: what it says besides the length.
+    // In a header, pick the top byte as often as all other bytes together: it holds everything except the length.
     let from = if from == frame.start && chance(dice, 500) { body - 1 } else { from };
     let place = dice.draw(from as u64, until as u64 - 1) as usize;
     vec![(place, vec![bytes[place] ^ 1 << dice.draw(0, 7)])]
 }
 
-/// The record over another one, and nothing where it was.
+/// Returns patches that zero the record and, if it fits, write it over another one.
 fn moved(frame: Frame, frames: &[Frame], bytes: &[u8], dice: &mut Entropy) -> Vec<(usize, Vec<u8>)> {
     let others: Vec<&Frame> =
         frames.iter().filter(|other| other.file == frame.file && other.start != frame.start).collect();
@@ -201,7 +205,7 @@ fn moved(frame: Frame, frames: &[Frame], bytes: &[u8], dice: &mut Entropy) -> Ve
     changed
 }
 
-/// Whether a piece of a record that lies in one sector is nothing but zeros, as after a torn write.
+/// Whether the record's part of any sector is all zeros, as after a torn write.
 fn has_empty_sector(bytes: &[u8], start: usize, end: usize) -> bool {
     let mut at = start;
     while at < end {

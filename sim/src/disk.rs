@@ -1,6 +1,8 @@
-//! A disk that loses what a machine may lose. Its state lies in the [`Machine`](crate::machine::Machine), outside the member.
+//! A simulated disk that can lose unsynced data. Its state is in the [`Machine`](crate::machine::Machine), outside the
+//! member.
 //!
-//! The invariant: it keeps the contract of [`detcd_io::disk`] to the letter and nothing beyond it. Locks go with the life that took them.
+//! Invariant: it guarantees exactly the contract of [`detcd_io::disk`] and nothing more. File locks are released when
+//! the incarnation that took them ends.
 
 pub mod content;
 pub mod image;
@@ -14,7 +16,7 @@ use detcd_io::disk::{Access, Disk, File, Kind, Lock, Stat};
 use self::image::{Inode, Node};
 use crate::machine::{Life, Work};
 
-/// The disk as one life of a member sees it.
+/// The disk as seen by one incarnation of a member.
 #[derive(Clone)]
 pub struct SimDisk {
     life: Life,
@@ -30,14 +32,13 @@ pub struct SimFile {
 }
 
 impl SimDisk {
-    /// The disk of this life.
     #[must_use]
     pub const fn new(life: Life) -> Self {
         Self { life }
     }
 }
 
-/// What the system says when the disk does.
+/// The error for an injected device failure.
 pub(crate) fn failed() -> io::Error {
     io::Error::other("the device reported an error")
 }
@@ -132,7 +133,7 @@ impl Disk for SimDisk {
 }
 
 impl SimFile {
-    /// The file, whatever its name.
+    /// Identifies the file across renames.
     #[must_use]
     pub const fn inode(&self) -> Inode {
         self.inode
@@ -246,7 +247,7 @@ impl File for SimFile {
 
 impl Drop for SimFile {
     fn drop(&mut self) {
-        // After a crash the lock went with the life, and the number may be anything.
+        // After a crash the lock is already released, and the inode number may be stale.
         if self.life.is_alive() {
             let mut inner = self.life.peek();
             let content = inner.image.content(self.inode);

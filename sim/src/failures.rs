@@ -1,4 +1,4 @@
-//! What a person gets to see of a run: a smaller run that breaks the same promise, a page, the history as a file.
+//! Produces a run's debugging output: a shrunk run that violates the same invariant, an HTML report and a history file.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,30 +14,29 @@ use crate::run::{Verdict, run_into};
 use crate::shrink::{Broken, Shrunk, shrink};
 use crate::timeline::Timeline;
 
-/// Where pages go.
+/// Output directory for HTML reports.
 const PAGES: &str = "target/sim";
 
-/// Which runs, and how they are called.
+/// Everything that identifies a run except its seed.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Subject {
-    /// What kind.
     pub kind: Kind,
-    /// What is taken away from what their seeds draw.
+    /// Reductions applied to the options that the seed generates.
     pub overrides: Overrides,
-    /// The bug in them, if somebody put one there, and its name.
+    /// The injected bug, if any, and its name.
     pub mutant: Option<(Mutant, String)>,
-    /// Which code.
+    /// The commit under test.
     pub commit: String,
 }
 
-/// What is made of a run besides its verdict.
+/// The files to write for a run.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Wanted {
-    /// A page, whatever comes of it.
+    /// Write an HTML report.
     pub report: bool,
-    /// Its history, in this directory.
+    /// Write the history to this directory.
     pub history: Option<PathBuf>,
-    /// Neither of a run that keeps every promise.
+    /// Write neither file for a run that passes.
     pub only_broken: bool,
 }
 
@@ -46,13 +45,13 @@ impl Subject {
         self.mutant.as_ref().map(|(mutant, _)| *mutant)
     }
 
-    /// Where the page of a seed goes. Kinds share seeds, and their pages must not.
+    /// The report path for a seed. It includes the kind, because kinds share seeds.
     #[must_use]
     pub fn page(&self, seed: u64) -> PathBuf {
         Path::new(PAGES).join(format!("{}-{seed}.html", self.kind.word()))
     }
 
-    /// Runs a seed, and makes of it what is wanted. Says where, one line each.
+    /// Runs a seed and writes the requested files. Returns the verdict and one message per file, with its path.
     ///
     /// # Errors
     /// A file cannot be written.
@@ -90,7 +89,7 @@ impl Subject {
         Ok((verdict, made))
     }
 
-    /// The line that repeats a seed's run.
+    /// The command line that reruns a seed.
     #[must_use]
     pub fn command(&self, seed: u64) -> String {
         let overrides =
@@ -99,20 +98,21 @@ impl Subject {
         format!("make sim KIND={} SEED={seed} N=1{overrides}{mutant}", self.kind.word())
     }
 
-    /// The line that repeats a failure: some show only in a run that is played twice.
+    /// The command line that reproduces a failure. A determinism violation needs two runs.
     #[must_use]
     pub fn repeat(&self, seed: u64, violation: &Violation) -> String {
         let is_of_two = violation.promise == Promise::Determinism;
         format!("{}{}", self.command(seed), if is_of_two { " TWICE=1" } else { "" })
     }
 
-    /// Makes a failure one that a person can read, and says how, in lines. A run that is less already is taken as it is, and drawn unless it was.
+    /// Shrinks a failure, writes its diagram and returns the lines to print. A run that already has overrides is not
+    /// shrunk. The diagram is skipped if a report was already requested.
     ///
     /// # Errors
-    /// A page cannot be written.
+    /// The report cannot be written.
     pub fn explain(&self, seed: u64, violation: &Violation, made: &Wanted) -> io::Result<Vec<String>> {
         if violation.promise == Promise::Determinism {
-            // Each of the two plays by itself may keep every promise: there is nothing to shrink and nothing to draw.
+            // Each of the two runs may pass on its own, so there is nothing to shrink or draw.
             return Ok(vec![format!("  compare: {} TRACE=1 prints both plays", self.repeat(seed, violation))]);
         }
         if !self.overrides.is_nothing() {
@@ -133,12 +133,12 @@ impl Subject {
             format!("  repeat: {command}"),
             format!("  diagram: {command} REPORT=1"),
         ];
-        // Where the whole run was asked for, its page stays: the smaller one's has the same name.
+        // Keep a requested report of the full run: the shrunk run's report would overwrite it.
         let drawn = if made.report { Vec::new() } else { smaller.draw(seed)? };
         Ok(lines.into_iter().chain(drawn).collect())
     }
 
-    /// Plays a seed that broke a promise once more, for its page.
+    /// Reruns a failed seed to write its report.
     fn draw(&self, seed: u64) -> io::Result<Vec<String>> {
         let wanted = Wanted { report: true, only_broken: true, ..Wanted::default() };
         let (verdict, made) = quietly(|| self.play(seed, Lines::Forget, &wanted))?;
@@ -150,13 +150,13 @@ impl Subject {
     }
 }
 
-/// Names the file in its error.
+/// Adds the path to a write error.
 pub(crate) fn cannot_write(path: &Path) -> impl FnOnce(io::Error) -> io::Error {
     let path = path.display().to_string();
     move |error| io::Error::new(error.kind(), format!("cannot write {path}: {error}"))
 }
 
-/// Does this without a word about panics: they are findings, told once.
+/// Runs `work` with panic messages suppressed. A panic is a finding that was already reported once.
 fn quietly<T>(work: impl FnOnce() -> T) -> T {
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(|_| {}));

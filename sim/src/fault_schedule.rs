@@ -1,4 +1,5 @@
-//! What goes wrong with one member and its machine, and who starts it again: crashes in pairs, failing syncs, a full disk, a slow one, pauses.
+//! Injects faults into one member and its machine, and restarts the member: paired crashes, failed syncs, a full or
+//! slow disk, and pauses.
 
 use std::time::Duration;
 
@@ -13,12 +14,12 @@ use crate::pauses::{AGAIN, Pauses};
 use crate::timeline::TraceEvent;
 use crate::world::World;
 
-/// The longest chosen distance, in calls, from a decision to crash to the crash.
+/// Maximum number of calls between scheduling a crash and the crash itself.
 const CRASH_CALLS_MAX: u64 = 60;
-/// The mean of milliseconds from a restart to the crash that belongs to the one before it.
+/// Mean delay between a restart and the second crash of a pair.
 const AFTERSHOCK_MILLIS: u64 = 400;
 
-/// The first phase: starts the member again and again, and lets the options' troubles come and go.
+/// The fault phase of a run: injects and clears the configured faults, and restarts the member whenever it is down.
 pub(crate) struct FaultSchedule {
     machine: Machine,
     faults: Faults,
@@ -31,7 +32,7 @@ pub(crate) struct FaultSchedule {
     pauses: Pauses,
 }
 
-/// When each kind comes next.
+/// When each kind of event is next due.
 #[derive(Clone, Copy, Debug, Default)]
 struct Moments {
     crash: Option<Instant>,
@@ -39,13 +40,13 @@ struct Moments {
     sync: Option<Instant>,
     full: Option<Instant>,
     slow: Option<Instant>,
-    /// When what is there now goes.
+    /// When a full or slow disk returns to normal.
     relief: Option<Instant>,
     restart: Option<Instant>,
 }
 
 impl FaultSchedule {
-    /// Troubles for `world`, drawn from `seed`, for so many seconds from now on.
+    /// Schedules faults for `world` over the next `seconds` seconds, derived from `seed`.
     pub(crate) fn new(faults: Faults, seed: u64, seconds: u64, world: &World) -> Self {
         let mut troubles = Self {
             machine: world.machine().clone(),
@@ -67,15 +68,15 @@ impl FaultSchedule {
         troubles
     }
 
-    /// A moment with this mean distance from now; never, for zero.
+    /// A random deadline, on average `mean_millis` from now. `None` if the mean is zero.
     fn draw(&mut self, mean_millis: u64) -> Option<Instant> {
         (mean_millis > 0).then(|| Instant::now() + Duration::from_millis(self.dice.draw(1, 2 * mean_millis)))
     }
 
-    /// Lets them come and go, and starts the member whenever it is down.
+    /// Runs the fault phase to its end, restarting the member whenever it is down.
     ///
     /// # Errors
-    /// The first violation that the world saw.
+    /// The first violation that `world` detected.
     pub(crate) async fn reign(mut self, world: &mut World) -> Result<(), Violation> {
         while Instant::now() < self.end {
             if !world.is_wanted() {
@@ -104,14 +105,15 @@ impl FaultSchedule {
         Ok(())
     }
 
-    /// Crashes come in pairs: what the first left half-done, and its successor took for granted, shows at the second.
+    /// Crashes come in pairs: the second exposes state that the first left incomplete and the restarted member assumed
+    /// to be durable.
     fn expect_aftershock(&mut self) {
         if self.faults.crash_millis > 0 && chance(&mut self.dice, 400) {
             self.next.aftershock = self.draw(AFTERSHOCK_MILLIS);
         }
     }
 
-    /// Whoever was away is often sent a store: a crash may wait for that.
+    /// A restarted member often receives a snapshot, so sometimes set a crash point there.
     fn expect_store(&mut self) {
         let dice = &mut self.dice_of_stores;
         if chance(dice, self.faults.at_stores) {
@@ -124,7 +126,7 @@ impl FaultSchedule {
         }
     }
 
-    /// The log may have rotted while nobody ran.
+    /// May corrupt the WAL while the member is down.
     fn let_rot(&mut self, world: &World) {
         if chance(&mut self.dice_of_rot, self.faults.rot) {
             let atlas = if world.place().is_some() { CorruptionScope::OfSeveral } else { CorruptionScope::Alone };
@@ -132,7 +134,7 @@ impl FaultSchedule {
         }
     }
 
-    /// For a diagram.
+    /// Adds a note to the diagram.
     fn note(&self, what: &str) {
         self.machine.look().trace.show(|| TraceEvent::Note(what.to_owned()));
     }
@@ -145,7 +147,6 @@ impl FaultSchedule {
         inner.trouble.names_need_room = chance(&mut self.dice_of_failures, 300);
     }
 
-    /// Everything that is due.
     fn strike(&mut self, world: &World) {
         let now = Instant::now();
         let is_due = |moment: Option<Instant>| moment.is_some_and(|moment| moment <= now);
@@ -171,7 +172,7 @@ impl FaultSchedule {
         }
         if is_due(self.next.aftershock) {
             self.next.aftershock = None;
-            // The worst of the kinds that this run has.
+            // Use the most severe kind of crash that this run enables.
             let worst = [Crash::PowerCut, Crash::Kill].into_iter().find(|crash| faults.crashes.contains(crash));
             self.machine.crash(worst.unwrap_or(Crash::Stop));
         }

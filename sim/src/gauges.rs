@@ -1,4 +1,4 @@
-//! What the member's queues and caches hold, read at every few milliseconds of its life: the fullest that each has been.
+//! Samples the member's queues and caches every few milliseconds and records their high-water marks.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -14,56 +14,54 @@ use crate::cluster::net::Net;
 use crate::record::Recorder;
 use crate::store::SimBackend;
 
-/// The time between two looks.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// The most that was ever there, over all lives of the member.
+/// Peak values across all incarnations of the member.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Fullest {
-    /// Changes applied and not yet durable.
+    /// Changes that are applied but not yet durable.
     pub overlay_operations: usize,
-    /// Their bytes.
+    /// The size of those changes.
     pub overlay_bytes: usize,
-    /// Bytes of recent revisions that are kept for watchers.
+    /// Bytes of recent revisions cached for watchers.
     pub recent_bytes: usize,
-    /// Bytes that wait on one watch stream, one message alone apart.
+    /// Bytes queued on one watch stream, not counting a lone message.
     pub outbox_bytes: u64,
-    /// Messages that wait on one watch stream, answers apart.
+    /// Messages queued on one watch stream, excluding responses to requests.
     pub outbox_messages: u64,
-    /// Rows of the history that were read at once.
+    /// MVCC history rows fetched in a single read.
     pub rows_at_once: usize,
-    /// Entries that the engine kept behind the applied one.
+    /// Applied entries that the Raft log still retained.
     pub entries_kept: u64,
-    /// Bytes of replies for which there was still room held at the last look.
+    /// Bytes of the reply budget still held at the last sample. This is not a peak.
     pub reply_bytes_left: usize,
-    /// A consumer that exceeded its share of the memory budget, and what it held.
+    /// A consumer that exceeded its share of the memory budget, and the bytes that it held.
     pub overdraft: Option<(Consumer, usize)>,
 }
 
-/// A record that all lives share.
+/// Gauges shared by all incarnations of a member.
 #[derive(Clone)]
 pub struct Gauges {
     fullest: Arc<Mutex<Fullest>>,
-    /// Looked at in every step of the engine.
+    /// Updated on every engine step.
     entries_kept: Arc<AtomicU64>,
-    /// Who is told which size the member goes by.
+    /// Receives the store size as the member sees it.
     recorder: Recorder,
 }
 
 impl Gauges {
-    /// Nothing was seen yet.
     #[must_use]
     pub fn new(recorder: Recorder) -> Self {
         Self { fullest: Arc::default(), entries_kept: Arc::default(), recorder }
     }
 
-    /// What was seen so far.
+    /// The high-water marks so far.
     #[must_use]
     pub fn fullest(&self) -> Fullest {
         Fullest { entries_kept: self.entries_kept.load(Ordering::Relaxed), ..*self.lock() }
     }
 
-    /// Looks again and again at a member that is alone. Ends with its node.
+    /// Periodically samples a standalone member, until its node is killed.
     pub async fn watch(self, member: ServerContext<SimBackend>) {
         loop {
             self.look(&member);
@@ -71,7 +69,7 @@ impl Gauges {
         }
     }
 
-    /// Looks again and again at whoever is there, by the gauges of their places.
+    /// Periodically samples every running member of a cluster. `all` is indexed by member.
     pub async fn watch_all(all: Vec<Self>, net: Net) {
         loop {
             net.visit(|place, member| all[place].look(member));

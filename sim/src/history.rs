@@ -1,6 +1,7 @@
-//! A history as a file: JSON lines that anybody can judge, with other rules and another language than ours. The format is `docs/format/history.md`.
+//! Writes a history as JSON lines, so that independent checkers in any language can verify it. `docs/format/history.md`
+//! describes the format.
 //!
-//! Nothing is left out of what clients asked and were told, but for the bytes of long values, which a sum stands for.
+//! All client requests and responses are written in full, except that long values are abbreviated with a checksum.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write as _};
@@ -18,26 +19,23 @@ use crate::lease_writes::{LeaseRequest, LeaseWrite};
 use crate::options::Options;
 use crate::record::{Answer, Ask, History, Operation, Outcome};
 
-/// Values up to this length are written as they are.
+/// Values up to this length are written in full.
 const WHOLE_BYTES_MAX: usize = 24;
-/// The bytes of longer ones that are.
+/// Number of leading bytes written for a longer value.
 const HEAD_BYTES: usize = 16;
 
-/// What the first line says.
+/// The contents of the first line, which identifies the run.
 #[derive(Clone, Copy, Debug)]
 pub struct Head<'a> {
-    /// Which runs.
     pub subject: &'a Subject,
-    /// Which of them.
     pub seed: u64,
-    /// Its options.
     pub options: &'a Options,
 }
 
 /// Writes a history to `path`.
 ///
 /// # Errors
-/// The file's.
+/// The file cannot be created or written.
 pub fn write(path: &Path, head: &Head<'_>, history: &History) -> io::Result<()> {
     let mut file = BufWriter::new(File::create(path)?);
     writeln!(file, "{}", first_line(head, history))?;
@@ -71,7 +69,7 @@ fn first_line(head: &Head<'_>, history: &History) -> String {
     head.with("operations", &(history.operations.len() + history.lease_writes.len()).to_string()).close()
 }
 
-/// One operation.
+/// The JSON line for one operation.
 #[must_use]
 pub fn line(operation: &Operation) -> String {
     let Operation { client, ask, invoked, completed, outcome, .. } = operation;
@@ -134,7 +132,8 @@ fn ended(outcome: &Outcome) -> String {
     }
 }
 
-/// Bytes as a text of as many letters, each of them one byte. A long value's end is its length and CRC-32C.
+/// Encodes bytes as a string with one character per byte. A long value is cut to a prefix, followed by its length and
+/// CRC-32C.
 fn bytes(value: &[u8]) -> String {
     let letters = |bytes: &[u8]| bytes.iter().map(|byte| char::from(*byte)).collect::<String>();
     if value.len() <= WHOLE_BYTES_MAX {
@@ -143,7 +142,7 @@ fn bytes(value: &[u8]) -> String {
     text(&format!("{}~{}~{:08x}", letters(&value[..HEAD_BYTES]), value.len(), crc32c::crc32c(value)))
 }
 
-/// A member that is left out if there is nothing in it.
+/// Adds a bytes field unless it is empty.
 fn some(object: Object, name: &str, value: &[u8]) -> Object {
     if value.is_empty() { object } else { object.with(name, &bytes(value)) }
 }

@@ -1,7 +1,8 @@
-//! Every crash point of an import: a directory that etcd wrote, a start that is cut short at each call, and starts until one succeeds.
+//! Sweeps every crash point of importing an etcd data directory. The first start crashes at each call in turn, and the
+//! member restarts until a start succeeds.
 //!
-//! Whatever the first crash left, the store in the end holds what an undisturbed import makes of the same files, the database lies under its other name with
-//! all its bytes, and nothing unfinished is left beside it.
+//! Whatever the crash left behind, the final store must equal that of an uninterrupted import of the same files. etcd's
+//! database must be intact under its new name, and no temporary files may remain.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -25,25 +26,25 @@ use crate::run::on_thread;
 use crate::store::{SimBackend, Tables};
 use crate::world::DATA_DIR;
 
-/// Files below the data directory.
+/// File contents by path, relative to the data directory.
 pub type Files = BTreeMap<PathBuf, Vec<u8>>;
 
-/// What an import comes to.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Imported {
-    /// The tables of the store.
+    /// The store's tables after the import.
     pub tables: Tables,
-    /// Calls of the first start.
+    /// Number of calls made by the first start.
     pub calls: u64,
 }
 
-/// How often a start may be tried after the crash.
+/// Maximum number of start attempts after the crash.
 const STARTS_MAX: usize = 3;
 
-/// Imports `files` with a crash at `point`, drawing with `seed` what it leaves; then the power fails once more in any case.
+/// Imports `files` with a crash at `point`, always followed by a power cut. `seed` determines which unsynced data
+/// survives.
 ///
 /// # Errors
-/// A promise was broken.
+/// An invariant was violated.
 pub fn play(files: &Files, point: Option<CrashPoint>, seed: u64) -> Result<Imported, Violation> {
     let files = files.clone();
     on_thread(seed, move || async move { acts(&files, point, seed).await })?
@@ -78,7 +79,7 @@ async fn acts(files: &Files, point: Option<CrashPoint>, seed: u64) -> Result<Imp
     Ok(Imported { tables, calls })
 }
 
-/// One start, to its end or to the crash.
+/// Runs one boot until it finishes or crashes.
 async fn start(machine: &Machine) -> Result<(), String> {
     let node = Handle::current().create_node().name("member").build();
     let life = machine.begin_life(node.id());
@@ -118,7 +119,7 @@ fn asked() -> Start {
     }
 }
 
-/// The database is whole under its other name, and nothing unfinished is left.
+/// Checks that etcd's database is intact under its new name and that no temporary files remain.
 fn check(machine: &Machine, files: &Files) -> Result<(), String> {
     let inner = machine.look();
     let member = Path::new(DATA_DIR).join("member");

@@ -1,29 +1,29 @@
-//! The little of JSON that pages and histories need: texts, and lists of what is JSON already.
+//! Minimal JSON encoding for reports and histories: strings, arrays and objects.
 
 use std::fmt::Write as _;
 
 use detcd_io::codec::json::go_json;
 
-/// A text. No `<` is left in it, so that it may stand in a page.
+/// Encodes a string. `<` is escaped, so the result is safe to embed in HTML.
 #[must_use]
 pub(crate) fn text(plain: &str) -> String {
     go_json(plain)
 }
 
-/// A list.
+/// Builds an array from already encoded items.
 #[must_use]
 pub(crate) fn list(items: &[String]) -> String {
     format!("[{}]", items.join(","))
 }
 
-/// An object whose members come one after the other; those that say nothing are left out.
+/// Builds an object field by field. Zero numbers and false flags are omitted.
 #[derive(Debug, Default)]
 pub(crate) struct Object {
     members: String,
 }
 
 impl Object {
-    /// The same, and this member, which is JSON already.
+    /// Adds a field whose value is already encoded.
     #[must_use]
     pub(crate) fn with(mut self, name: &str, value: &str) -> Self {
         let comma = if self.members.is_empty() { "" } else { "," };
@@ -31,19 +31,19 @@ impl Object {
         self
     }
 
-    /// The same, and this number, unless it is zero.
+    /// Adds a number field unless it is zero.
     #[must_use]
     pub(crate) fn number(self, name: &str, value: i64) -> Self {
         if value == 0 { self } else { self.with(name, &value.to_string()) }
     }
 
-    /// The same, and that this is so, if it is.
+    /// Adds a boolean field if it is true.
     #[must_use]
     pub(crate) fn flag(self, name: &str, is_so: bool) -> Self {
         if is_so { self.with(name, "true") } else { self }
     }
 
-    /// The object.
+    /// Returns the encoded object.
     #[must_use]
     pub(crate) fn close(self) -> String {
         format!("{{{}}}", self.members)

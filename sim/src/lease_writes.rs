@@ -4,16 +4,14 @@ use tonic::{Code, Status};
 
 use crate::record::Recorder;
 
-/// One grant or revoke of one client.
+/// One lease grant or revoke by a client.
 #[derive(Clone, Debug)]
 pub struct LeaseWrite {
-    /// The client.
     pub client: u64,
-    /// The request.
     pub request: LeaseRequest,
-    /// The event at which it was sent.
+    /// The event number at which the request was sent.
     pub invoked: u64,
-    /// The event at which it ended.
+    /// The event number at which the request completed.
     pub completed: u64,
     /// The revision in the response header, or the error.
     pub result: Result<i64, Status>,
@@ -37,7 +35,7 @@ impl LeaseWrite {
 }
 
 impl Recorder {
-    /// Records the end of a request that began at event `invoked`.
+    /// Records the completion of a request that was sent at event `invoked`.
     pub fn end_lease_write(&self, client: u64, request: LeaseRequest, invoked: u64, result: Result<i64, Status>) {
         let mut history = self.history();
         let completed = history.complete(invoked);

@@ -1,6 +1,7 @@
-//! What a run leaves about leases: what was done with each, when, and what disturbed the member meanwhile.
+//! Records a run's lease history: the operations on each lease, their timing, and the faults that affected the member
+//! meanwhile.
 //!
-//! Other than in the history of keys, time counts here: every moment is virtual time since the beginning of the run.
+//! Unlike in the KV history, time matters here. Every timestamp is virtual time since the start of the run.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -8,119 +9,115 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-/// What a client did with a lease.
+/// A client's action on a lease.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Did {
-    /// Created it, for so many seconds.
+    /// Grants the lease with this TTL, in seconds.
     Grant(i64),
-    /// Renewed it.
+    /// Sends a keep-alive.
     Renew,
-    /// Asked what it has left.
+    /// Queries the remaining TTL.
     Look,
-    /// Looked for it in the list of all.
+    /// Searches for the lease in the list of all leases.
     List,
-    /// Ended it.
     Revoke,
-    /// Hung a key on it.
+    /// Attaches a key to the lease.
     Attach,
 }
 
-/// What it was told.
+/// The result that the client observed.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Saw {
-    /// It is there, for so many seconds.
+    /// The lease exists, with this TTL in seconds.
     Alive(i64),
-    /// It was done.
+    /// The request succeeded.
     Done,
-    /// There is no such lease.
+    /// The lease does not exist.
     Gone,
-    /// The client cannot know.
+    /// The result is indeterminate.
     Unknown,
 }
 
 /// One operation on one lease.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct LeaseOperation {
-    /// Which lease.
+    /// The lease ID.
     pub id: i64,
-    /// What.
     pub did: Did,
-    /// When it was sent.
+    /// When the request was sent.
     pub sent: Duration,
-    /// When it ended.
+    /// When the request completed.
     pub ended: Duration,
-    /// How.
     pub saw: Saw,
-    /// The place of the member that it went to last.
+    /// Index of the member that the request was last sent to.
     pub place: usize,
 }
 
-/// What a look at a lease told besides the time that it has left.
+/// The contents of a `LeaseTimeToLive` response, apart from the remaining TTL.
 #[derive(Clone, Debug)]
 pub struct Look {
-    /// Which lease.
+    /// The lease ID.
     pub id: i64,
-    /// The seconds that it was granted for.
+    /// The granted TTL, in seconds.
     pub granted: i64,
-    /// The keys that hang on it.
+    /// The attached keys.
     pub keys: BTreeSet<Bytes>,
-    /// A revision that its client knew of when it asked, and the one that it was told.
+    /// A revision that the client knew when it sent the request, and the revision in the response.
     pub revisions: (i64, i64),
 }
 
-/// A time from one moment to another.
+/// A time interval: start and end.
 pub type Span = (Duration, Duration);
 
-/// Everything about leases.
+/// The lease history of a run.
 #[derive(Clone, Debug, Default)]
 pub struct LeaseHistory {
-    /// What clients did, in the order of the ends.
+    /// Client operations, in order of completion.
     pub operations: Vec<LeaseOperation>,
-    /// What looks told.
+    /// Details from `LeaseTimeToLive` responses.
     pub looks: Vec<Look>,
-    /// When the member served; of several, when one led.
+    /// Intervals in which the member was serving or, in a cluster, in which there was a leader.
     pub lives: Vec<Span>,
-    /// Whether there are several.
     pub is_of_several: bool,
-    /// When it was slow, out of room, or paused.
+    /// Intervals in which a member was paused or its disk was slow or full.
     pub troubles: Vec<Span>,
     pub(crate) life: Option<Duration>,
-    /// Since when something has been wrong, and with whom.
+    /// The start of the current fault interval, and the members that it affects.
     pub(crate) trouble: Option<Duration>,
     pub(crate) troubled: BTreeSet<usize>,
 }
 
-/// A history that clients and the world share.
+/// A lease history shared by the clients and the world.
 #[derive(Clone, Default)]
 pub struct LeaseRecorder {
     history: Arc<Mutex<LeaseHistory>>,
-    /// Which of several members tells of itself.
+    /// Index of the member whose faults this handle records.
     place: usize,
 }
 
-/// Virtual time since the beginning of the run.
+/// Virtual time since the start of the run.
 #[must_use]
 pub fn now() -> Duration {
     madsim::time::TimeHandle::current().elapsed()
 }
 
 impl LeaseRecorder {
-    /// An operation that was sent at `sent` ended now, by what the member at `place` said.
+    /// Records an operation that was sent at `sent` and has just completed on the given member.
     pub fn end(&self, (id, did): (i64, Did), sent: Duration, (saw, place): (Saw, usize)) {
         self.lock().operations.push(LeaseOperation { id, did, sent, ended: now(), saw, place });
     }
 
-    /// A look was answered.
+    /// Records a `LeaseTimeToLive` response.
     pub fn looked(&self, look: Look) {
         self.lock().looks.push(look);
     }
 
-    /// The member serves.
+    /// Records that the member started serving.
     pub fn up(&self) {
         self.lock().life = Some(now());
     }
 
-    /// It serves no more.
+    /// Records that the member stopped serving.
     pub fn down(&self) {
         let mut history = self.lock();
         if let Some(up) = history.life.take() {
@@ -128,20 +125,20 @@ impl LeaseRecorder {
         }
     }
 
-    /// The same history, for what happens to the member at this place, or between members.
+    /// A handle to the same history that records the faults of the given member, or those between members.
     #[must_use]
     pub fn of_member(&self, place: usize) -> Self {
         Self { place, ..self.clone() }
     }
 
-    /// Something is wrong with the machine from now on.
+    /// Records the start of a fault on this member's machine.
     pub fn trouble(&self) {
         let mut history = self.lock();
         history.troubled.insert(self.place);
         history.trouble.get_or_insert_with(now);
     }
 
-    /// Nothing is, any more.
+    /// Records the end of this member's faults. The interval closes once no member is affected.
     pub fn relief(&self) {
         let mut history = self.lock();
         history.troubled.remove(&self.place);
@@ -153,7 +150,7 @@ impl LeaseRecorder {
         }
     }
 
-    /// What was recorded, the present life included.
+    /// A copy of the history, including the current serving interval.
     #[must_use]
     pub fn history(&self) -> LeaseHistory {
         let mut history = self.lock().clone();

@@ -1,6 +1,7 @@
-//! A file of campaigns (`--ledger FILE`): one line each, with the commit, the kind, the seeds and what came of them.
+//! Appends campaign results to a ledger file (`--ledger FILE`), one line each: commit, kind, seeds and verdict.
 //!
-//! It speaks for the product as it is. So nothing is entered of a campaign with a known bug in it, or with less than the seeds draw (`asked.rs` refuses both).
+//! The ledger describes the unmodified product, so campaigns with a mutant or with overrides are not recorded (`cli.rs`
+//! rejects both).
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -8,24 +9,24 @@ use std::path::Path;
 
 const HEAD: &str = "commit\tkind\tseeds\tverdict";
 
-/// What a campaign came to.
+/// The result of one campaign.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Entry<'a> {
     pub(crate) commit: &'a str,
     pub(crate) kind: &'a str,
     pub(crate) first: u64,
     pub(crate) count: u64,
-    /// The seeds that broke a promise, in their order.
+    /// The seeds that violated an invariant, in ascending order.
     pub(crate) failed: &'a [u64],
 }
 
-/// Opens a ledger, before the campaign: hours of it are not to end with a path that was wrong.
+/// Opens a ledger. Called before the campaign, so that a bad path does not fail only after hours of work.
 pub(crate) fn open(path: &Path) -> io::Result<File> {
     File::options().create(true).append(true).open(path)
 }
 
 impl Entry<'_> {
-    /// Adds the line, and the head if there is none yet.
+    /// Appends the entry, preceded by the header if the file is empty.
     pub(crate) fn write(&self, ledger: &mut File) -> io::Result<()> {
         let head = if ledger.metadata()?.len() == 0 { format!("{HEAD}\n") } else { String::new() };
         ledger.write_all(format!("{head}{}\n", self.line()).as_bytes())

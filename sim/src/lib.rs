@@ -1,13 +1,27 @@
-//! The other world: the production member – boot, log, driver, store, services – under simulated time, on a machine that fails, with
-//! clients that remember everything.
+//! Deterministic simulation of the production member (boot, WAL, driver, store and services) in virtual time, on a
+//! faulty machine, with clients that record every operation.
 //!
-//! One `u64` decides a whole run: the options, the order of tasks, what a power cut leaves, when a sync fails. The same seed is the same run, to the last
-//! byte of its trace. Nothing here decides what is right: the rules are the oracles' in [`check`], written from etcd's semantics, not from our code.
+//! One `u64` seed determines a whole run: the options, the task order, what survives a power cut, and when a sync
+//! fails. The same seed produces a byte-identical trace. Only the oracles in [`check`] define correctness, and they are
+//! written from etcd's semantics, not from our code.
 //!
-//! Needs `--cfg madsim`, under which `tokio` and `tonic` are their simulated twins; without it this package is an empty library.
+//! Requires `--cfg madsim`, which replaces `tokio` and `tonic` with their simulated versions. Without it, this package
+//! is an empty library.
 //!
-//! Reading order: [`options`] (a run from a seed), [`machine`] (numbered calls, crashes, faults), [`disk`] and [`store`] (what a power cut leaves),
-//! [`world`] (a member and who looks after it), `life` (the member's process), [`cluster`] (several members), `orders` (what an operator does with its machine), [`users`] (who may do what), [`read_gate`] (slow readers), [`local_client`] (runs without a network), [`gauges`] (how full things are), [`clients`], [`record`] (history and trace), [`leases`] (with time), [`check`] (the promises), [`run`], [`overrides`] and [`shrink`] (smaller runs), [`timeline`], `summary` and [`report`] (a run as a page), [`history`] (a run as a file), [`failures`], [`sweep`], [`mutants`], `cli` (the command line), `ledger`, [`command`].
+//! Reading order:
+//!
+//! 1. [`options`]: derives a run from a seed.
+//! 2. [`machine`]: numbered calls, crashes and faults. [`disk`] and [`store`]: what survives a power cut.
+//! 3. [`world`]: a member and its supervisor. `life`: the member's process.
+//! 4. [`cluster`]: several members. `orders`: operator actions on a member's machine.
+//! 5. [`users`]: permissions. [`read_gate`]: slow readers. [`local_client`]: runs without a network.
+//! 6. [`gauges`]: high-water marks. [`clients`]: the workload.
+//! 7. [`record`]: history and trace. [`leases`]: the timed lease history.
+//! 8. [`check`]: the invariants. [`run`]: one run.
+//! 9. [`overrides`] and [`shrink`]: smaller runs.
+//! 10. [`timeline`], `summary` and [`report`]: the HTML report. [`history`]: the history file.
+//! 11. [`failures`], [`sweep`] and [`mutants`].
+//! 12. `cli`: the command line. `ledger` and [`command`]: campaigns.
 
 #[cfg(madsim)]
 pub mod check;

@@ -1,4 +1,5 @@
-//! One life of a member, from its boot to its end. After the boot it is the binary's ([`life::live`]), in another [`Host`].
+//! Runs one incarnation of a member, from boot to exit. After boot, it runs the same lifecycle code as the server
+//! binary, with a simulated [`Host`].
 
 use std::any::Any;
 use std::io;
@@ -52,57 +53,57 @@ use crate::read_gate::{GatedWatch, ReadGates};
 use crate::store::SimBackend;
 use crate::world::address;
 
-/// The time between two looks at whether clients are still served.
+/// Interval between checks for in-flight requests while draining.
 const LOOK: Duration = Duration::from_millis(10);
 
-/// What a member tells whoever started it.
+/// A state change that a member reports to its supervisor.
 #[derive(Debug)]
 pub(crate) enum News {
-    /// It serves.
+    /// The member is serving.
     Ready,
-    /// It did not start.
+    /// The member failed to boot.
     Refused(BootError),
-    /// It did not start on a log that has rotted.
+    /// The member failed to boot from a WAL with injected corruption.
     Rotten(BootError),
-    /// It did not start because others hold other data.
+    /// The member refused to start because its data is inconsistent with its peers'.
     Inconsistent(Inconsistent),
-    /// It ended with a fault.
+    /// The member exited with a fault.
     Faulted(Fault),
-    /// It ended as it was asked to.
+    /// The member shut down gracefully on request.
     Stopped,
-    /// It was removed from its cluster.
+    /// The member was removed from its cluster.
     Removed,
 }
 
-/// What all lives of a member share.
+/// State shared by all incarnations of a member.
 #[derive(Clone)]
 pub(crate) struct Given {
     pub(crate) mutant: Option<Mutant>,
     pub(crate) kind: Kind,
     pub(crate) ways: Endpoints,
     pub(crate) gauges: Gauges,
-    /// Its place in a cluster.
+    /// The member's cluster configuration. `None` for a standalone member.
     pub(crate) seat: Option<NodeConfig>,
 }
 
-/// What a life is given besides the machine and the configuration.
+/// The inputs of an incarnation, besides the machine and the configuration.
 pub(crate) struct Running {
     pub(crate) seed: u64,
-    /// What the wall clock shows.
+    /// The wall-clock time at start.
     pub(crate) wall_millis: u64,
     pub(crate) given: Given,
     pub(crate) node: NodeHandle,
     pub(crate) tell: mpsc::UnboundedSender<News>,
 }
 
-/// What is around a member here: its parts are tasks of its node, and its clients are in the same process.
+/// The simulated host: the member's components are tasks on its node, and its clients run in the same OS process.
 struct Process {
     life: Life,
     given: Given,
     node: NodeHandle,
     stopped: oneshot::Receiver<()>,
     tell: mpsc::UnboundedSender<News>,
-    /// Dropped, it lets no more clients in; and who serves them.
+    /// A sender whose drop stops accepting clients, and the task that serves them.
     clients: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
 }
 
@@ -133,7 +134,7 @@ impl Host<SimBackend> for Process {
         }
     }
 
-    /// What was sent is on its way, and the network goes on without the member.
+    /// Nothing to flush: sent messages are already in flight, and the network outlives the member.
     async fn disconnect(&mut self) {}
 }
 
@@ -145,7 +146,7 @@ impl Process {
     }
 }
 
-/// Serves clients until `closed`, and those who came before that to their end.
+/// Serves clients until `closed` resolves, then waits for in-flight requests.
 async fn serve(given: Given, member: ServerContext<SimBackend>, node: NodeHandle, closed: oneshot::Receiver<()>) {
     let Given { kind, ways, seat, .. } = given;
     let closed = async move { drop(closed.await) };
@@ -163,7 +164,8 @@ async fn serve(given: Given, member: ServerContext<SimBackend>, node: NodeHandle
     }
 }
 
-/// The services that clients see. Each is held by the requests that it answers.
+/// Builds the client-facing services. Each in-flight request holds a strong reference to its service, so the weak
+/// references show when draining is complete.
 fn router(member: &ServerContext<SimBackend>, gates: &ReadGates) -> (Router, [Weak<dyn Any + Send + Sync>; 7]) {
     let auth = Arc::new(AuthService::new(member.clone()));
     let kv = Arc::new(KvService::new(member.clone()));
@@ -188,10 +190,11 @@ fn router(member: &ServerContext<SimBackend>, gates: &ReadGates) -> (Router, [We
     (router.add_service(WatchServer::new(GatedWatch::new(watch, gates.clone()))), served)
 }
 
-/// The Raft log's share of the memory budget, drawn at each start. The small ones make apply and followers read from the WAL.
+/// The Raft log's share of the memory budget, drawn at each start. The small ones make apply and followers read from
+/// the WAL.
 const RAFT_LOG_SHARES: [Option<usize>; 4] = [None, None, Some(4 << 10), Some(32 << 10)];
 
-/// One life of the member: boot, and then what the binary does, too.
+/// Runs one incarnation of the member: boot, then the same lifecycle as the server binary.
 pub(crate) async fn live(life: Life, start: Start, mut config: Config, running: Running) -> News {
     let Running { seed, wall_millis, given, node, tell } = running;
     if let Some(share) = pick(&mut dice_of(seed, "raftlog"), &RAFT_LOG_SHARES) {

@@ -1,7 +1,8 @@
-//! The way to a member without a network between: its services, called in its own process.
+//! Calls a member's services in-process, without a network.
 //!
-//! An *engine run* is about what lies below gRPC. Its clients hand requests to the handlers as they are, with no channel and no encoding. Each request is a
-//! task of the member's node, so it ends with the member, stands still while the member is paused, and ends when its client gives up.
+//! An *engine run* tests the layers below gRPC. Its clients pass requests directly to the handlers, with no channel and
+//! no encoding. Each request is a task on the member's node, so it dies with the member, is suspended while the member
+//! is paused, and is canceled when its client gives up.
 
 use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -26,28 +27,21 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::store::SimBackend;
 
-/// The time between two looks at whether somebody is still served.
+/// Interval between checks for in-flight requests while draining.
 const LOOK: Duration = Duration::from_millis(10);
 
-/// What a member answers with. Whoever is served holds it.
+/// A member's gRPC services. Every in-flight request holds a reference to them.
 pub struct Services {
-    /// Users and roles.
     pub auth: AuthService<SimBackend>,
-    /// Keys.
     pub kv: KvService<SimBackend>,
-    /// Leases.
     pub lease: LeaseService<SimBackend>,
-    /// Locks.
     pub lock: LockService<SimBackend>,
-    /// Members.
     pub cluster: ClusterService<SimBackend>,
-    /// The rest.
     pub maintenance: MaintenanceService<SimBackend>,
     watch: WatchService<SimBackend>,
 }
 
 impl Services {
-    /// The services of `member`.
     #[must_use]
     pub fn new(member: &ServerContext<SimBackend>) -> Self {
         Self {
@@ -62,7 +56,7 @@ impl Services {
     }
 }
 
-/// Where clients find the member that serves now, if one does. Clones share it.
+/// A handle to the currently serving incarnation, if any. Clones share state.
 #[derive(Clone, Default)]
 pub struct LocalClient {
     open: Arc<Mutex<Option<Open>>>,
@@ -74,7 +68,7 @@ struct Open {
     node: NodeHandle,
 }
 
-/// A task of the member that ends with whoever waits for it.
+/// A task on the member's node that is aborted when its caller drops it.
 struct Errand<T>(JoinHandle<T>);
 
 impl<T> Drop for Errand<T> {
@@ -83,31 +77,30 @@ impl<T> Drop for Errand<T> {
     }
 }
 
-/// What a client reads, and the task that fetches it.
+/// A response stream and the task that feeds it.
 pub struct Fetched<T> {
-    /// What the member says.
     pub responses: Streaming<T>,
     _errand: Errand<()>,
 }
 
 impl LocalClient {
-    /// A member on `node` serves.
+    /// Starts routing requests to the member on `node`.
     pub fn open(&self, services: Services, node: NodeHandle) {
         *self.lock() = Some(Open { services: Arc::new(services), node });
     }
 
-    /// Whether a member serves.
+    /// Whether a member is serving.
     #[must_use]
     pub fn is_open(&self) -> bool {
         self.lock().is_some()
     }
 
-    /// No member serves.
+    /// Stops routing requests to the member.
     pub fn close(&self) {
         *self.lock() = None;
     }
 
-    /// Lets nobody in any more, and waits for those who are there.
+    /// Rejects new requests and waits for those in flight.
     pub async fn drain(&self) {
         let Some(Open { services, .. }) = self.lock().take() else { return };
         let served = Arc::downgrade(&services);
@@ -117,15 +110,15 @@ impl LocalClient {
         }
     }
 
-    /// What a client gets where nobody listens.
+    /// The serving member, or "connection refused" if there is none.
     fn enter(&self) -> Result<Open, Status> {
         self.lock().clone().ok_or_else(|| Status::unavailable("connection refused"))
     }
 
-    /// Asks the member for one thing.
+    /// Sends a unary request to the member.
     ///
     /// # Errors
-    /// The member's own, or there is none, or it ended meanwhile.
+    /// The member returned an error, is not serving, or exited during the request.
     pub async fn ask<T, F>(&self, ask: impl FnOnce(Arc<Services>) -> F) -> Result<T, Status>
     where
         T: Send + 'static,
@@ -137,10 +130,10 @@ impl LocalClient {
         Ok(answered.map_err(|_| Status::unavailable("the member is gone"))??.into_inner())
     }
 
-    /// Opens a watch stream, of which so many messages may wait for the client.
+    /// Opens a watch stream that buffers up to `appetite` messages for the client.
     ///
     /// # Errors
-    /// There is no member.
+    /// No member is serving.
     pub fn watch(
         &self,
         requests: Request<mpsc::Receiver<pb::WatchRequest>>,
@@ -154,7 +147,7 @@ impl LocalClient {
                 Ok(responses) => responses.into_inner(),
                 Err(status) => return drop(plate.send(Err(status)).await),
             };
-            // As flow control has it: the next message is asked for only when there is room for it.
+            // Emulates flow control: poll for the next message only when the buffer has capacity.
             while let Ok(place) = plate.reserve().await {
                 let Some(response) = responses.next().await else { return };
                 place.send(response);

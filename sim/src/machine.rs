@@ -1,8 +1,10 @@
-//! The machine under a member: its disk, its store, its power. It outlives the member.
+//! The simulated machine under a member: its disk, store and power supply. It outlives the member's process.
 //!
-//! Every call that changes or waits for something has a running number, and one point – before or after one call – can be chosen for a crash. The
-//! invariant: after a crash no task of the member runs another step and no call of it has another effect. Point reads and scans of the store are not
-//! numbered: they change nothing, so a crash at one of them is a crash at the next call.
+//! Every call that mutates state or waits gets a sequence number, and a crash can be scheduled before or after any
+//! call. Point reads and scans of the store are not numbered: they change nothing, so a crash there is equivalent to a
+//! crash at the next call.
+//!
+//! Invariant: after a crash, no task of the member runs another step and none of its calls has any further effect.
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -20,52 +22,50 @@ use crate::record::{Recorder, Trace};
 use crate::store::{Stores, Tables};
 use crate::timeline::TraceEvent;
 
-/// How a member's process is made to end.
+/// How a member's process is terminated.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Crash {
-    /// SIGTERM: the member ends by itself, in order. One that still boots has nothing to bring to an end, and is killed.
+    /// SIGTERM: the member shuts down gracefully. A member that is still booting has nothing to shut down and is
+    /// killed.
     Stop,
-    /// SIGKILL: the system keeps what was written.
+    /// SIGKILL: all written data survives.
     Kill,
-    /// The power fails: the system keeps what was synced, and some of the rest.
+    /// Power loss: synced data survives, along with some unsynced data.
     PowerCut,
 }
 
-/// Which side of a call.
+/// Whether a crash happens before or after a call.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Side {
     /// The call has no effect.
     Before,
-    /// It has its effect, but nobody learns of it.
+    /// The call takes effect, but the caller never sees the result.
     After,
 }
 
-/// Which call.
+/// Selects the call that triggers a crash.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum At {
-    /// The one with this number.
+    /// The call with this sequence number.
     Call(u64),
-    /// The next rename: where a crash is rare by chance, and hurts most.
+    /// The next rename. Random crashes rarely hit one, although they do the most harm there.
     Rename,
-    /// The next one that gives a received store its name.
+    /// The next rename that completes the receipt of a snapshot.
     Received,
-    /// The next one that puts a received store in the place of the present one.
+    /// The next rename that replaces the current store with a received snapshot.
     Installed,
 }
 
-/// Where to crash.
+/// Where and how to crash.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct CrashPoint {
-    /// The call.
     pub at: At,
-    /// Which side of it.
     pub side: Side,
-    /// How.
     pub crash: Crash,
 }
 
 impl CrashPoint {
-    /// Both sides of each of these calls, killed and without power.
+    /// All crash points for `calls`: before and after each call, by SIGKILL and by power cut.
     #[must_use]
     pub fn around(calls: RangeInclusive<u64>) -> Vec<Self> {
         let sides = [Side::Before, Side::After];
@@ -77,120 +77,117 @@ impl CrashPoint {
     }
 }
 
-/// What is wrong with the machine at the moment.
+/// The faults currently injected into the machine.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct ActiveFaults {
-    /// Calls that will fail, by what they are for.
+    /// Upcoming calls that will fail, by kind.
     pub failing: Failing,
-    /// Bytes that the disk can hold, if it is short of room.
+    /// The disk's capacity in bytes, if it is limited.
     pub room: Option<u64>,
     /// Whether the store has free pages, as after a compaction, so that its commits succeed on a full disk.
     pub has_free_pages: bool,
     /// Whether new directory entries fail on a full disk, as on XFS or without free inodes.
     pub names_need_room: bool,
-    /// The longest a call may take, in milliseconds; a sync takes up to four times as long.
+    /// Maximum latency of a call, in milliseconds. A sync takes up to four times as long.
     pub slow_millis: u64,
-    /// The longest that a commit of the store takes besides, in milliseconds.
+    /// Maximum additional latency of a store commit, in milliseconds.
     pub slow_commit_millis: u64,
 }
 
-/// How many of the next calls of a kind the disk reports as failed.
+/// How many of the next calls of each kind fail with a disk error.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Failing {
-    /// Syncs of files.
+    /// File syncs.
     pub syncs: u64,
-    /// Syncs of directories.
+    /// Directory syncs.
     pub names: u64,
-    /// Commits of the store.
+    /// Store commits.
     pub commits: u64,
 }
 
-/// What a call is about.
+/// The kind of a call, which determines its latency and the crash triggers that it matches.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Work {
-    /// Reads and looks.
+    /// Reads data or metadata.
     Read,
-    /// Changes that the system only remembers.
+    /// Changes only the page cache.
     Write,
     /// Waits for the disk.
     Sync,
-    /// Makes a transaction of the store durable.
+    /// Makes a store transaction durable.
     Commit,
-    /// Gives another name.
+    /// Any rename other than the two below.
     Rename,
-    /// Gives a received store its name.
+    /// The rename that completes the receipt of a snapshot.
     Receive,
-    /// Puts a received store in the place of the present one.
+    /// The rename that replaces the current store with a received snapshot.
     Install,
 }
 
-/// A machine. Clones share it.
+/// A handle to a simulated machine. Clones share state.
 #[derive(Clone)]
 pub struct Machine {
     inner: Arc<Mutex<Inner>>,
     crashed: Arc<Notify>,
 }
 
-/// What the lock guards.
+/// The machine's state, guarded by its mutex.
 pub struct Inner {
-    /// The files.
+    /// The file system.
     pub image: Image,
-    /// What the transactions of each store made durable.
+    /// The committed contents of each store.
     pub stores: Stores,
-    /// What is wrong at the moment.
     pub trouble: ActiveFaults,
-    /// What is left to chance.
     pub dice: Dice,
-    /// What happened.
     pub trace: Trace,
-    /// What clients saw, and how large the store was then.
+    /// Records what clients observed, and the store size at the time.
     pub recorder: Recorder,
-    /// What is counted.
     pub counts: Counts,
-    /// Counts the lives of the member; calls of an earlier one never return.
+    /// The current incarnation number. Calls from an earlier incarnation never return.
     life: u64,
     point: Option<CrashPoint>,
-    /// The one that is chosen for the next life, its call counted from the crash on.
+    /// The crash point for the next incarnation. Its call number is relative to the preceding crash.
     next_point: Option<CrashPoint>,
     process: Option<Process>,
-    /// Troubles that the member met in this life: it may end with a fault.
+    /// Number of injected I/O errors that this incarnation has hit. After one, it may exit with a fault.
     excuses: u64,
 }
 
-/// The process of the member that lives.
+/// The running member's process.
 struct Process {
     node: NodeId,
     signals: Signals,
 }
 
-/// What a process does when it is told to end.
+/// How a process reacts to SIGTERM.
 enum Signals {
-    /// It is gone.
+    /// The process dies immediately.
     Kill,
-    /// The member hears of it, by the end of this.
+    /// Dropping the sender notifies the member.
     Tell { _told: oneshot::Sender<()> },
-    /// Nothing: the member is ending.
+    /// The member is already shutting down.
     Ignore,
 }
 
-/// What happened how often on the machine.
+/// The machine's counters.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counts {
     calls: u64,
     handles: u64,
-    /// The most rows of the history that were read at once.
+    /// The largest number of MVCC history rows fetched in a single read.
     pub rows_at_once: usize,
 }
 
-/// What the machine leaves to chance.
+/// The machine's random number generators.
 pub struct Dice {
-    /// Delays.
+    /// Determines call latencies.
     pub delays: Entropy,
-    /// What a power cut or a failed sync leaves; apart, so that a crash changes nothing before it.
+    /// Determines what survives a power cut or a failed sync. It is separate so that a crash does not affect anything
+    /// before it.
     pub fate: Entropy,
 }
 
-/// One life of a member on the machine: what its disk and store are opened with.
+/// One process lifetime of a member on the machine. Its disk and store are opened with this handle.
 #[derive(Clone)]
 pub struct Life {
     machine: Machine,
@@ -198,7 +195,7 @@ pub struct Life {
 }
 
 impl Machine {
-    /// A machine with an empty disk whose dice are seeded.
+    /// A machine with an empty disk. `seed` determines the latencies, and the second seed the data loss.
     #[must_use]
     pub fn new(seed: u64, fate: u64, trace: Trace, recorder: Recorder) -> Self {
         let inner = Inner {
@@ -218,12 +215,12 @@ impl Machine {
         Self { inner: Arc::new(Mutex::new(inner)), crashed: Arc::new(Notify::new()) }
     }
 
-    /// Everything there is, for a look between two steps.
+    /// Locks the machine's state, for access between two simulation steps.
     pub fn look(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins a life on `node`.
+    /// Starts a new incarnation on `node`.
     #[must_use]
     pub fn begin_life(&self, node: NodeId) -> Life {
         let mut inner = self.look();
@@ -235,46 +232,46 @@ impl Machine {
         Life { machine: self.clone(), number }
     }
 
-    /// Calls so far.
+    /// Number of calls so far.
     #[must_use]
     pub fn calls(&self) -> u64 {
         self.look().counts.calls
     }
 
-    /// Whether the member of this life met trouble that lets it end with a fault.
+    /// Whether this incarnation has hit an injected I/O error, which permits it to exit with a fault.
     #[must_use]
     pub fn has_excuse(&self) -> bool {
         self.look().excuses > 0
     }
 
-    /// Chooses where to crash next.
+    /// Sets or clears the next crash point.
     pub fn crash_at(&self, point: Option<CrashPoint>) {
         self.look().point = point;
     }
 
-    /// Nothing is wrong from now on, and no crash is to come.
+    /// Clears all active faults and the pending crash point.
     pub fn relieve(&self) {
         let mut inner = self.look();
         (inner.trouble, inner.point) = (ActiveFaults::default(), None);
     }
 
-    /// Whether a crash was chosen that has not come yet.
+    /// Whether a crash point is set and has not been reached yet.
     #[must_use]
     pub fn awaits_crash(&self) -> bool {
         self.look().point.is_some()
     }
 
-    /// Chooses where to crash once more after the next crash: the number of the call is counted from there on.
+    /// Sets the crash point that follows the next crash. Its call number is relative to that crash.
     pub fn crash_again_at(&self, point: Option<CrashPoint>) {
         self.look().next_point = point;
     }
 
-    /// Crashes now, if a member lives.
+    /// Crashes the member now, if it is running.
     pub fn crash(&self, crash: Crash) {
         self.strike(crash);
     }
 
-    /// The same; says whether one lived.
+    /// Crashes the member now, and returns whether it was running.
     pub(crate) fn strike(&self, crash: Crash) -> bool {
         let mut inner = self.look();
         let Some(process) = &mut inner.process else { return false };
@@ -306,7 +303,7 @@ impl Machine {
         true
     }
 
-    /// Another machine takes its place, with an empty disk. Nobody lives on it.
+    /// Replaces the machine with one that has an empty disk. The member must be down.
     pub fn replace(&self) {
         let mut inner = self.look();
         assert!(inner.process.is_none(), "nobody lives here");
@@ -315,7 +312,7 @@ impl Machine {
         (inner.trouble.failing, inner.trouble.room) = (Failing::default(), None);
     }
 
-    /// The member ended by itself: its locks are free, nothing else changes.
+    /// Records that the member exited on its own, which releases its file locks.
     pub fn end_process(&self) {
         let mut inner = self.look();
         if inner.process.take().is_some() {
@@ -324,7 +321,7 @@ impl Machine {
         }
     }
 
-    /// Whether the member that lives is about to end.
+    /// Whether the running member is shutting down.
     #[must_use]
     pub fn is_ending(&self) -> bool {
         matches!(self.look().process, Some(Process { signals: Signals::Ignore, .. }))
@@ -337,7 +334,7 @@ impl Machine {
 }
 
 impl Inner {
-    /// The tables of the store that the next start will find.
+    /// The store's tables as the next start will find them.
     #[must_use]
     pub fn tables(&self) -> &Tables {
         static EMPTY: Tables = Tables::new();
@@ -347,25 +344,25 @@ impl Inner {
         }
     }
 
-    /// A number for an open file.
+    /// Allocates a file handle number.
     pub fn next_handle(&mut self) -> u64 {
         self.counts.handles += 1;
         self.counts.handles
     }
 
-    /// The member ends from now on, and hears of it if it does not know.
+    /// Marks the member as shutting down, and notifies it if it was waiting for the signal.
     fn begin_end(&mut self) {
         if let Some(process) = &mut self.process {
             process.signals = Signals::Ignore;
         }
     }
 
-    /// Notes that the member meets trouble now.
+    /// Records that the member hit an injected I/O error.
     pub fn excuse(&mut self) {
         self.excuses += 1;
     }
 
-    /// Whether the next call of a kind fails, which is an excuse.
+    /// Whether the next call of a kind must fail. If so, consumes one pending error and records it.
     pub fn fails(&mut self, kind: impl FnOnce(&mut Failing) -> &mut u64) -> bool {
         let left = kind(&mut self.trouble.failing);
         if *left == 0 {
@@ -377,19 +374,20 @@ impl Inner {
         true
     }
 
-    /// Whether files may take so many bytes more; if not, it is the error of a full disk. Unlike a failed sync, that
-    /// is no excuse for the member to exit.
+    /// Returns a disk-full error unless files can grow by `more` bytes. Unlike a failed sync, this error does not
+    /// permit the member to exit.
     pub fn check_file_room(&self, more: u64) -> io::Result<()> {
         let is_full = self.trouble.room.is_some_and(|room| room < self.image.used_bytes() + more);
         if is_full { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 
-    /// The same for the store.
+    /// Returns a disk-full error unless the store has free pages or can grow by `more` bytes.
     pub fn check_room(&self, more: u64) -> io::Result<()> {
         if self.trouble.has_free_pages { Ok(()) } else { self.check_file_room(more) }
     }
 
-    /// Whether there is room for a new name among WAL segments or `.snap` files.
+    /// Returns a disk-full error if there is no space for a new directory entry among the WAL segments or `.snap`
+    /// files.
     pub fn check_room_for_name(&self, path: &Path) -> io::Result<()> {
         const ENTRY_BYTES: u64 = 4_096;
         let is_affected = path.parent().is_some_and(|parent| parent.ends_with("wal") || parent.ends_with("snap"));
@@ -398,7 +396,7 @@ impl Inner {
 }
 
 impl Life {
-    /// One call: its number, its delay, its effect, with the chosen crash before or after.
+    /// Performs one call: numbers it, delays it and applies its effect. A matching crash point fires before or after.
     pub async fn call<T>(&self, work: Work, name: impl FnOnce() -> String, effect: impl FnOnce(&mut Inner) -> T) -> T {
         let Some((number, millis)) = self.take_number(work, name) else { return std::future::pending().await };
         self.crash_if(work, number, Side::Before).await;
@@ -410,7 +408,7 @@ impl Life {
         value
     }
 
-    /// Like [`Self::call`], for what sees only what was there when it began: `before` tells what that is.
+    /// Like [`Self::call`], for a sync, which covers only the state at its start. `before` captures that state.
     pub async fn sync<M, T>(
         &self,
         name: impl FnOnce() -> String,
@@ -421,7 +419,7 @@ impl Life {
         self.call(Work::Sync, name, |inner| effect(inner, mark)).await
     }
 
-    /// The member has booted, and ends in order from now on: once this tells it to.
+    /// Enables graceful shutdown once the member has booted. The receiver resolves on SIGTERM.
     #[must_use]
     pub fn hear_signals(&self) -> oneshot::Receiver<()> {
         let (tell, told) = oneshot::channel();
@@ -433,7 +431,7 @@ impl Life {
         told
     }
 
-    /// The member ends, whatever made it.
+    /// Marks the member as shutting down, for any reason.
     pub fn begin_end(&self) {
         self.while_alive(Inner::begin_end);
     }
@@ -443,18 +441,18 @@ impl Life {
         if inner.life == self.number { Some(effect(&mut inner)) } else { None }
     }
 
-    /// A look without a number, for what must not wait.
+    /// Locks the machine's state without a numbered call, for operations that must not wait.
     pub fn peek(&self) -> MutexGuard<'_, Inner> {
         self.machine.look()
     }
 
-    /// Whether this life goes on.
+    /// Whether this incarnation is still running.
     #[must_use]
     pub fn is_alive(&self) -> bool {
         self.machine.look().life == self.number
     }
 
-    /// The number of the next call and how long it takes. `None`: this life is over.
+    /// Returns the next call's sequence number and latency in milliseconds, or `None` if this incarnation has ended.
     fn take_number(&self, work: Work, name: impl FnOnce() -> String) -> Option<(u64, u64)> {
         self.while_alive(|inner| {
             inner.counts.calls += 1;

@@ -1,7 +1,7 @@
-//! Known bugs, put back in on purpose: the proof that the oracles can fail.
+//! Mutants: deliberately injected bugs that prove the oracles can fail.
 //!
-//! A build with `--cfg mutants` holds them all and a run chooses one, which is planted on its thread; a normal build holds none and this list is
-//! empty. The scoreboard says how many seeds each takes, and which oracle sees it.
+//! A build with `--cfg mutants` contains all of them, and a run enables one on its own thread. In a normal build the
+//! list is empty. The scoreboard records how many seeds it takes to detect each mutant, and which oracle detects it.
 
 use std::path::PathBuf;
 
@@ -17,7 +17,7 @@ pub use with::*;
 #[cfg(not(mutants))]
 pub use without::*;
 
-/// A build without mutants.
+/// Stubs for builds without mutants.
 #[cfg(not(mutants))]
 mod without {
     use std::io;
@@ -26,24 +26,24 @@ mod without {
     use super::{Fault, Kind, Life, PathBuf, SimBackend, Start};
     use crate::cli::Arguments;
 
-    /// A bug, by name. There is none.
+    /// An injected bug. Uninhabited in this build.
     #[derive(Clone, Copy, Debug, Eq, PartialEq)]
     pub enum Mutant {}
 
     impl Mutant {
-        /// The bug of this name.
+        /// Looks up a mutant by name.
         #[must_use]
         pub const fn parse(_name: &str) -> Option<Self> {
             None
         }
     }
 
-    /// The names of all bugs, or of those that a kind hunts.
+    /// Returns the names of all mutants, or of those that a run kind is expected to detect.
     pub(crate) const fn names(_kind: Option<Kind>) -> Vec<String> {
         Vec::new()
     }
 
-    /// Gives a member the bug.
+    /// Injects the mutant into a member.
     #[must_use]
     pub fn infect(start: Start, _mutant: Option<Mutant>) -> Start {
         start
@@ -60,7 +60,7 @@ mod without {
         false
     }
 
-    /// There is nothing to set aside.
+    /// A no-op guard: this build has no mutant to suspend.
     pub(crate) struct Aside;
 
     impl Aside {
@@ -69,13 +69,13 @@ mod without {
         }
     }
 
-    /// Looks for every bug.
+    /// Searches for every mutant.
     pub(crate) fn score(_hunt: &Arguments, _scoreboard: &Path) -> io::Result<bool> {
         unreachable!("a build without bugs is asked for no hunt")
     }
 }
 
-/// A build with mutants.
+/// The implementation for builds with mutants.
 #[cfg(mutants)]
 mod with {
     use detcd_core::{mutants as core, raft};
@@ -84,20 +84,20 @@ mod with {
     use super::{Fault, Kind, Life, PathBuf, SimBackend, Start};
     pub(crate) use crate::scoreboard::score;
 
-    /// A bug, and where it lives.
+    /// An injected bug, by the component that contains it.
     #[derive(Clone, Copy, Debug, Eq, PartialEq)]
     pub enum Mutant {
-        /// In the log, the store or the driver.
+        /// In the WAL, the store or the driver.
         Io(io::Mutant),
-        /// In the engine.
+        /// In the Raft engine.
         Raft(raft::Mutant),
-        /// In leases, watching or the key index.
+        /// In leases, watches or the key index.
         Core(core::Mutant),
-        /// In the order of the start: clients are served, and answered, before the log is replayed.
+        /// In the startup order: clients are served before the log is replayed.
         ReadBeforeReplay,
     }
 
-    /// Every bug that a single member can have, and what it is.
+    /// Mutants that show on a single member, with their descriptions.
     const ALL: [(Mutant, &str); 66] = [
         (Mutant::Io(io::Mutant::ReportBeforeSync), "a write is acknowledged before its sync"),
         (Mutant::Raft(raft::Mutant::OwnMatchAtAppend), "an entry is applied before it is in the log (etcd 14370)"),
@@ -191,7 +191,7 @@ mod with {
         ),
     ];
 
-    /// Bugs that take several members to show, and some of the above that look different there.
+    /// Mutants that need several members to show, plus single-member mutants that show differently in a cluster.
     const BETWEEN_MEMBERS: [(Mutant, &str); 35] = [
         (Mutant::Io(io::Mutant::HeldProposalSentTwice), "a proposal held during a transfer is passed on twice"),
         (Mutant::Raft(raft::Mutant::VoteBeforeDurable), "a vote leaves before it is on disk"),
@@ -251,7 +251,7 @@ mod with {
         (Mutant::Io(io::Mutant::QuotaForgetsTxn), "transactions are not held against the quota"),
     ];
 
-    /// Bugs that take users to show.
+    /// Mutants that only show with authentication enabled.
     const OF_RIGHTS: [(Mutant, &str); 14] = [
         (
             Mutant::Core(core::Mutant::InnerTxnUnchecked),
@@ -284,11 +284,11 @@ mod with {
         (Mutant::Io(io::Mutant::TokensKept), "a token outlives the password that it was given for"),
     ];
 
-    /// Bugs that take clients with locks to show.
+    /// Mutants that only show with clients that take locks.
     const OF_LOCKS: [(Mutant, &str); 1] =
         [(Mutant::Io(io::Mutant::TurnAfterOne), "a lock goes to the next who waits as soon as one before it is gone")];
 
-    /// What runs of this kind look for.
+    /// Returns the mutants that runs of this kind are expected to detect.
     pub(crate) const fn hunted(kind: Kind) -> &'static [(Mutant, &'static str)] {
         match kind {
             Kind::Engine | Kind::Server => &ALL,
@@ -298,7 +298,7 @@ mod with {
         }
     }
 
-    /// The names of all bugs, or of those that a kind hunts.
+    /// Returns the names of all mutants, or of those that a run kind is expected to detect.
     pub(crate) fn names(kind: Option<Kind>) -> Vec<String> {
         let kinds =
             kind.map_or_else(|| vec![Kind::Engine, Kind::Cluster, Kind::Users, Kind::Services], |kind| vec![kind]);
@@ -312,7 +312,7 @@ mod with {
     }
 
     impl Mutant {
-        /// Its word on the command line and in the scoreboard.
+        /// The name used on the command line and in the scoreboard.
         pub(crate) fn name(self) -> String {
             match self {
                 Self::Io(mutant) => format!("{mutant:?}"),
@@ -322,7 +322,7 @@ mod with {
             }
         }
 
-        /// The bug of this name.
+        /// Looks up a mutant by name.
         #[must_use]
         pub fn parse(name: &str) -> Option<Self> {
             ALL.iter()
@@ -334,7 +334,7 @@ mod with {
         }
     }
 
-    /// Gives a member the bug.
+    /// Injects the mutant into a member.
     #[must_use]
     pub fn infect(mut start: Start, mutant: Option<Mutant>) -> Start {
         io::plant(if let Some(Mutant::Io(mutant)) = mutant { Some(mutant) } else { None });
@@ -347,7 +347,7 @@ mod with {
         start
     }
 
-    /// Sets the thread's bug aside while this lives: oracles use the product's own code, and must not err with it.
+    /// Disables the thread's mutant until dropped. Oracles reuse production code and must not be affected by the bug.
     pub(crate) struct Aside(Option<io::Mutant>, Option<core::Mutant>);
 
     impl Aside {
@@ -363,7 +363,7 @@ mod with {
         }
     }
 
-    /// Opens a store, with the bug if it is one of the backend.
+    /// Opens a store, and injects the mutant if it is a backend bug.
     pub(crate) async fn open(life: Life, directory: PathBuf, mutant: Option<Mutant>) -> Result<SimBackend, Fault> {
         let forgets_names = mutant == Some(Mutant::Io(io::Mutant::ReceivedNameNotSynced));
         let mut backend = SimBackend::open(life, directory).await?;

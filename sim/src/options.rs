@@ -1,7 +1,7 @@
-//! A whole run from one number.
+//! Derives all options of a run from its seed.
 //!
-//! Swarm testing: a run has some kinds of trouble and not others, some requests and not others, so that rare combinations meet. Everything is an integer;
-//! nothing is read from anywhere else.
+//! This is swarm testing: each run enables only some fault kinds and request kinds, so that rare combinations occur.
+//! All values are integers, and the seed is the only input.
 
 use std::time::Duration;
 
@@ -21,26 +21,26 @@ use crate::machine::Crash;
 use crate::store::ROW_BYTES;
 use crate::users::UserOptions;
 
-/// What kind of run.
+/// The kind of simulation run.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Kind {
-    /// Driver, engine, log and store: clients call the services in the member's own process.
+    /// Driver, Raft engine, WAL and store. Clients call the services in-process.
     Engine,
-    /// The whole server: generated clients over a simulated network.
+    /// The whole server, with generated gRPC clients over a simulated network.
     Server,
-    /// Several members, each as in an engine run, over a network that fails.
+    /// Several members, each as in an engine run, connected by a faulty network.
     Cluster,
-    /// The same with whole servers: generated clients over a simulated network of their own.
+    /// A cluster of whole servers, with generated gRPC clients on a separate simulated network.
     Services,
-    /// As in a cluster run, with authentication on: most clients may not do everything.
+    /// A cluster run with authentication enabled. Most clients have limited permissions.
     Users,
 }
 
 impl Kind {
-    /// All of them, the cheapest one first.
+    /// All kinds, cheapest first.
     pub const ALL: [Self; 5] = [Self::Engine, Self::Server, Self::Cluster, Self::Services, Self::Users];
 
-    /// Its word on the command line and in the ledger.
+    /// The name used on the command line and in the ledger.
     #[must_use]
     pub const fn word(self) -> &'static str {
         match self {
@@ -52,113 +52,112 @@ impl Kind {
         }
     }
 
-    /// Whether there are several members.
+    /// Whether the run has several members.
     #[must_use]
     pub const fn is_of_several(self) -> bool {
         matches!(self, Self::Cluster | Self::Services | Self::Users)
     }
 
-    /// Whether clients come over a network.
+    /// Whether clients connect over a network.
     #[must_use]
     pub const fn has_network(self) -> bool {
         matches!(self, Self::Server | Self::Services)
     }
 
-    /// Whether authentication is on.
+    /// Whether authentication is enabled.
     #[must_use]
     pub const fn has_users(self) -> bool {
         matches!(self, Self::Users)
     }
 
-    /// The kind of this word.
+    /// Looks up a kind by name.
     #[must_use]
     pub fn parse(word: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| kind.word() == word)
     }
 }
 
-/// How long a client of a single member waits for an answer, in milliseconds: longer than the member waits for its log.
+/// Client timeout in single-member runs. Longer than the member's own timeout for a proposal.
 pub const PATIENCE_MILLIS: u64 = 10_000;
-/// etcd's usual election timeout, in milliseconds.
+/// etcd's default election timeout.
 pub const ELECTION_MILLIS: u64 = 1_000;
-/// In a thousand runs without a quota, how many have thousands of keys: each takes as long as many others.
+/// Share of runs without a quota that use thousands of keys. Kept low because such runs are slow.
 const CROWDS: u64 = 40;
-/// Rows that a sweep removes at once.
+/// Choices for the number of rows that a compaction sweep removes per step.
 pub(crate) const SWEEP_ROWS: [u64; 4] = [1_000, 1_000, 20, 3];
-/// No list has many more pages than this.
+/// Approximate upper bound on the pages of one list.
 const PAGES: i64 = 20;
-/// The longest time between two reports of progress on which a client may rely, in milliseconds.
+/// The longest progress notification interval that a client may rely on.
 const TRUSTED_MILLIS: u64 = 1_000;
-/// The longest pause of a client that counts as stuck, in milliseconds.
+/// The maximum pause of a watch client that simulates being stuck.
 const STUCK_MILLIS: u64 = 30_000;
 
-/// Everything that a run is.
+/// The complete configuration of a run.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Options {
-    /// What stands between clients and the member.
+    /// Which layers sit between the clients and the member.
     pub kind: Kind,
-    /// The number that it was drawn from; the dice of the run are seeded with it, too.
+    /// The seed that these options were drawn from. It also seeds the run's RNGs.
     pub seed: u64,
-    /// Virtual seconds with trouble.
+    /// Length of the fault injection phase, in virtual seconds.
     pub trouble_seconds: u64,
-    /// Virtual seconds of load after everything is healed.
+    /// Virtual seconds of load after all faults are healed.
     pub calm_seconds: u64,
-    /// How the member is set up.
     pub member: MemberOptions,
-    /// What clients do.
+    /// The KV workload.
     pub load: Load,
-    /// Who watches.
+    /// The watch workload.
     pub watch: WatchLoad,
-    /// What goes wrong with each machine.
+    /// Faults injected into each machine.
     pub faults: Faults,
-    /// How many members there are, and what goes wrong between them.
+    /// Cluster size, and faults between members.
     pub cluster: ClusterOptions,
-    /// How many clients take the same lock.
+    /// Number of clients that contend for the same lock.
     pub lockers: u64,
 }
 
-/// How the member is set up.
+/// The configuration of a member.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct MemberOptions {
-    /// Length at which a log file is cut.
+    /// Size at which a WAL segment is rotated.
     pub segment_bytes: u64,
-    /// Applied entries between two log snapshots.
+    /// Applied entries between two Raft snapshots.
     pub snapshot_entries: u64,
-    /// Entries that stay in memory for slow members.
+    /// Entries kept in memory for slow followers.
     pub catch_up_entries: u64,
-    /// Log files that stay.
+    /// Number of WAL segments to retain.
     pub wals_max: u64,
-    /// When changes are committed.
+    /// When applied changes are committed to the store.
     pub batch: Batch,
-    /// How long it waits for a leader before it stands for election, in milliseconds.
+    /// The election timeout.
     pub election_millis: u64,
-    /// Whether the log lies in a directory of its own.
+    /// Whether the WAL has a dedicated directory.
     pub log_apart: bool,
-    /// How much is done at once.
+    /// Limits on the work done per step.
     pub steps: Steps,
-    /// How large the store may grow, in bytes; zero for etcd's own limit, which no run reaches.
+    /// The store's quota. Zero selects etcd's default, which no run reaches.
     pub quota_bytes: u64,
-    /// What may be applied and not yet durable.
+    /// Limit on changes that are applied but not yet durable.
     pub overlay_max: OverlayMax,
-    /// After how many seconds a leader compacts what is older, without being asked; zero for never.
+    /// Retention of the leader's periodic auto-compaction. Zero disables it.
     pub retention_seconds: u64,
 }
 
-/// How much is done at once, before others have their turn.
+/// Limits on the work that a task does before it yields.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Steps {
-    /// What is copied of the store.
+    /// Chunk size for copying the store.
     pub copy: Chunk,
-    /// Rows that a sweep removes.
+    /// Rows removed by a compaction sweep.
     pub sweep_rows: u64,
-    /// Keys that a command looks at.
+    /// Keys visited while applying a command.
     pub apply_keys: usize,
-    /// Rows that a start works into the index.
+    /// Rows loaded into the key index at startup.
     pub gathered_rows: usize,
 }
 
 impl Steps {
-    /// As in a member that is set up as usual.
+    /// The limits of a member with the default configuration.
     pub const USUAL: Self = Self {
         copy: Chunk::USUAL,
         sweep_rows: 1_000,
@@ -166,146 +165,138 @@ impl Steps {
         gathered_rows: IndexLoader::ROWS_MAX,
     };
 
-    /// What a command may look at, and what a start works in.
+    /// Draws the limits for applying commands and for loading the key index.
     pub(crate) fn draw(&mut self, dice: &mut Entropy) {
         self.apply_keys = pick(dice, &[Self::USUAL.apply_keys, Self::USUAL.apply_keys, 3, 30]);
         self.gathered_rows = pick(dice, &[Self::USUAL.gathered_rows, 200, 20, 3]);
     }
 }
 
-/// When changes are committed.
+/// When applied changes are committed to the store.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Batch {
-    /// The longest that a change waits for it, in milliseconds.
+    /// The longest time that a change waits for its commit.
     pub millis: u64,
-    /// Changes after which a batch is committed at once.
+    /// Number of changes that triggers an immediate commit.
     pub operations: u64,
 }
 
-/// What clients do.
+/// The KV workload.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Load {
-    /// How many clients.
     pub clients: u64,
-    /// Operations per virtual second, of all clients together.
+    /// Operations per virtual second, across all clients.
     pub rate: u64,
-    /// How many keys they share.
+    /// Number of keys that the clients share.
     pub keys: u64,
-    /// What they do with many at once, if there are many.
+    /// Settings for bulk operations, in runs with thousands of keys.
     pub crowd: Option<Crowd>,
-    /// How long values are.
     pub values: Values,
-    /// How often each kind of request comes, relative to the others.
+    /// Relative frequency of each request kind.
     pub weights: Weights,
-    /// In a thousand operations, how many are given up soon after they were sent.
+    /// Share of operations that the client cancels shortly after sending.
     pub impatience: u64,
-    /// How long a client waits for an answer, in milliseconds.
+    /// How long a client waits for a response.
     pub patience_millis: u64,
-    /// How many clients hold leases besides.
+    /// Number of additional clients that hold leases.
     pub holders: u64,
-    /// In a thousand transactions, how many delete every key from one on, and write one of them besides.
+    /// Share of transactions that delete an open-ended key range and also put a key in that range.
     pub rewrites: u64,
-    /// The mean of milliseconds between two defragmentations or snapshots; zero for none.
+    /// Mean interval between defragmentations or snapshots. Zero disables them.
     pub upkeep_millis: u64,
-    /// In a thousand operations, how many no store would carry out.
+    /// Share of operations that are invalid requests.
     pub unlawful: u64,
 }
 
-/// How long values are.
+/// The size distribution of values.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Values {
-    /// The longest that most are.
+    /// Maximum size of an ordinary value.
     pub bytes_max: u64,
-    /// In a thousand puts, how many write one of the lengths that concern limits: of a chunk, of a message, of a request, and beyond.
+    /// Share of puts whose value size targets a limit: the chunk, message or request size, or beyond.
     pub large: u64,
 }
 
-/// How often each kind of request comes.
+/// Relative frequency of each request kind.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Weights {
-    /// Puts.
     pub put: u64,
-    /// Ranges.
     pub range: u64,
     /// Streamed ranges.
     pub stream: u64,
-    /// Range deletes.
     pub delete: u64,
-    /// Transactions.
     pub txn: u64,
-    /// Hashes.
     pub hash: u64,
-    /// Compactions.
     pub compact: u64,
 }
 
-/// Who watches, and how.
+/// The watch workload.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct WatchLoad {
-    /// How many clients.
     pub clients: u64,
-    /// Watchers of each.
+    /// Watchers per client.
     pub watchers: u64,
-    /// Messages that are sent to a client before it has read them.
+    /// Flow control window: how many unread messages may be sent to a client.
     pub appetite: u64,
-    /// In a thousand messages, after how many a client pauses.
+    /// Share of messages after which a client pauses.
     pub pauses: u64,
-    /// The longest pause, in milliseconds.
+    /// Maximum length of a pause.
     pub pause_millis: u64,
-    /// The most messages that a client reads before it opens another stream.
+    /// Maximum number of messages that a client reads before it opens a new stream.
     pub responses_max: u64,
-    /// The time between two reports of progress, in milliseconds.
+    /// Interval between progress notifications.
     pub progress_millis: u64,
     /// Whether the first client never pauses.
     pub has_prompt: bool,
-    /// Whether clients never ask how far they are, and rely on being told.
+    /// Whether clients rely on periodic progress notifications and never send progress requests.
     pub trusts: bool,
-    /// Keys on a page, where every other client lists what it watches, as Kubernetes' do.
+    /// Page size in keys. If set, every second client lists the range that it watches, as Kubernetes clients do.
     pub page: Option<i64>,
-    /// What the member may use for it.
+    /// The member's resource limits for watches.
     pub limits: watch::Limits,
 }
 
-/// What goes wrong.
+/// Faults injected into a machine.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Faults {
-    /// The mean of milliseconds between two crashes; zero for none.
+    /// Mean interval between crashes. Zero disables them.
     pub crash_millis: u64,
-    /// What kinds of crashes there are; orders to end count as one.
+    /// The enabled crash kinds. A graceful stop counts as one.
     pub crashes: Vec<Crash>,
-    /// The longest pause before a crashed member starts again, in milliseconds.
+    /// Maximum delay before a crashed member restarts.
     pub restart_millis: u64,
-    /// The longest time that a call takes when nothing is wrong, in milliseconds.
+    /// Maximum latency of a call on a healthy disk.
     pub disk_millis: u64,
-    /// The mean of milliseconds between two failing syncs; zero for none.
+    /// Mean interval between failed syncs. Zero disables them.
     pub sync_millis: u64,
-    /// The mean of milliseconds between two times of a full disk; zero for none.
+    /// Mean interval between periods with a full disk. Zero disables them.
     pub full_millis: u64,
-    /// Times of a slow disk.
+    /// Periods with a slow disk.
     pub slow: Slow,
-    /// The mean of milliseconds between two pauses of the member's process; zero for none.
+    /// Mean interval between pauses of the member's process. Zero disables them.
     pub pause_millis: u64,
-    /// In a thousand starts, how many are followed by a crash as soon as another member sends a store.
+    /// Share of starts after which the member crashes as soon as a peer sends it a snapshot.
     pub at_stores: u64,
-    /// Whether only a member that leads is struck.
+    /// Whether faults target only the leader.
     pub only_leaders: bool,
-    /// In a thousand starts, how many are on a log that has rotted.
+    /// Share of starts before which the WAL is corrupted.
     pub rot: u64,
 }
 
-/// Times of a slow disk.
+/// Periods with a slow disk.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Slow {
-    /// The mean of milliseconds between two of them; zero for none.
+    /// Mean interval between slow periods. Zero disables them.
     pub millis: u64,
-    /// The longest time of a write, in milliseconds.
+    /// Maximum latency of a write.
     pub call_millis: u64,
-    /// Where the store alone is slow: the longest time of a commit, in milliseconds.
+    /// Maximum latency of a commit, in periods where only the store is slow.
     pub commit_millis: u64,
 }
 
 impl Options {
-    /// A standard run: 60 virtual seconds of 200 operations each, and two between both parts, in which everything settles.
+    /// Draws a standard run: 60 virtual seconds at 200 operations per second, plus two seconds to settle between the
+    /// fault phase and the quiet phase.
     #[must_use]
     pub fn draw(kind: Kind, seed: u64) -> Self {
         let mut dice = dice_of(seed, "detcd");
@@ -329,31 +320,32 @@ impl Options {
             crate::cluster::options::widen(&mut options);
         }
         if options.member.quota_bytes > 0 {
-            // A full disk is refused with the same words.
+            // A full disk causes the same error as an exceeded quota, so the two could not be told apart.
             options.faults.full_millis = 0;
         } else {
             options.draw_sizes();
         }
         options.draw_watch();
-        // A quota is held against what clients themselves ask for.
+        // The quota is checked against what clients request directly, so runs with a quota have no lock clients.
         if kind == Kind::Services && options.member.quota_bytes == 0 {
             options.lockers = pick(&mut dice_of(seed, "locks\0"), &[0, 0, 3, 5]);
         }
         options
     }
 
-    /// The shares of the memory budget. Small ones leave watch events in the store, and make large responses fail.
+    /// Returns the shares of the memory budget. Small shares leave watch events in the store and make large responses
+    /// fail.
     #[must_use]
     pub fn memory_shares(&self) -> Shares {
         let (mut dice, limits) = (dice_of(self.seed, "memory"), self.watch.limits);
         let ample = 4 * limits.outbox.bytes.max(limits.chunk.bytes);
         let shares = Shares::default().with(Consumer::WatchEvents, pick(&mut dice, &[ample, ample, 1_000]));
-        // Clients that list their keys or fill a quota cannot do without large responses.
+        // Clients that list their keys or fill a quota need large responses.
         let may_refuse = self.kind == Kind::Engine && self.member.quota_bytes == 0 && self.watch.page.is_none();
         if may_refuse && chance(&mut dice, 300) { shares.with(Consumer::Responses, 3_000) } else { shares }
     }
 
-    /// How much is held and done at once.
+    /// Draws the limits on buffer sizes and on work per step.
     fn draw_bounds(&mut self) {
         let mut dice = dice_of(self.seed, "bound");
         self.member.overlay_max = draw_overlay_max(&mut dice);
@@ -368,18 +360,19 @@ impl Options {
         self.member.retention_seconds = pick(&mut dice_of(self.seed, "retain"), &[0, 0, 0, 0, 0, 0, 2, 5]);
     }
 
-    /// How large the store may grow.
     fn draw_quota(&mut self) {
         let mut dice = dice_of(self.seed, "quota");
         if chance(&mut dice, 250) {
-            // So that a short value can reach it to the byte: sizes go by rows, and a put counts for 259 bytes and its value.
+            // Chosen so that a short value can reach the quota exactly: the store grows by whole rows, and a put is
+            // charged 259 bytes plus its value.
             let (rows, value) = (dice.draw(150, 1_200), dice.draw(4, 16));
             self.member.quota_bytes = rows * ROW_BYTES + 259 + value;
             self.load.weights.compact = pick(&mut dice, &[0, 0, 1]);
         }
     }
 
-    /// Thousands of keys, or large values: too much for a quota, which goes by rows, and for each other, since a crowd's lists are long as it is.
+    /// Draws either thousands of keys or large values. Neither suits a quota, which is sized in rows. They are never
+    /// combined, because lists over a large keyspace are already long.
     fn draw_sizes(&mut self) {
         let mut dice = dice_of(self.seed, "crowds");
         if !self.kind.has_users() && chance(&mut dice, CROWDS) {
@@ -389,7 +382,7 @@ impl Options {
         }
     }
 
-    /// What some of those who watch do, and others do not.
+    /// Draws the behaviours that only some watch clients have.
     fn draw_watch(&mut self) {
         let (seed, watch) = (self.seed, &mut self.watch);
         let page = pick(&mut dice_of(seed, "lists"), &[None, None, Some(2), Some(7)]);
@@ -400,36 +393,39 @@ impl Options {
 }
 
 impl Options {
-    /// Who there is, if authentication is on.
+    /// Returns the users of the run, if authentication is enabled.
     #[must_use]
     pub fn users(&self) -> Option<UserOptions> {
         self.kind.has_users().then(|| UserOptions::draw(self.seed))
     }
 
-    /// Whether anybody compacts.
+    /// Whether a client or a member may compact during the run.
     #[must_use]
     pub const fn compacts(&self) -> bool {
         self.load.weights.compact > 0 || self.member.quota_bytes > 0 || self.member.retention_seconds > 0
     }
 }
 
-/// The dice that decide this in the run of a seed. Each question has its own, so that a new one changes no other answer; a zero ends some of the words, since seeds keep their meaning.
+/// Returns the RNG for one decision in the run of `seed`.
+///
+/// Each decision has its own RNG, so adding one does not change the others. Some labels end in a NUL byte so that
+/// existing seeds keep their meaning.
 pub(crate) fn dice_of(seed: u64, what: &str) -> Entropy {
     Entropy::seeded(seed ^ what.bytes().fold(0, |word, byte| word << 8 | u64::from(byte)))
 }
 
-/// One of these.
+/// Picks a uniformly random element.
 pub(crate) fn pick<T: Copy>(dice: &mut Entropy, from: &[T]) -> T {
     let last = from.len() as u64 - 1;
     from[dice.draw(0, last) as usize]
 }
 
-/// Whether something with this chance in a thousand happens.
+/// Returns true with the given probability per mille.
 pub(crate) fn chance(dice: &mut Entropy, in_thousand: u64) -> bool {
     dice.draw(1, 1000) <= in_thousand
 }
 
-/// What may be applied and not yet durable: mostly as much as usual.
+/// Draws the limit on changes that are applied but not yet durable. Most runs get the default.
 pub(crate) fn draw_overlay_max(dice: &mut Entropy) -> OverlayMax {
     if !chance(dice, 300) {
         return OverlayMax::default();
@@ -509,24 +505,24 @@ impl WatchLoad {
             limits,
         };
         if load.pause_millis == STUCK_MILLIS {
-            // Who was stuck has far to go, and every chunk is read again for what did not fit.
+            // A stuck client has a large backlog, and every chunk is re-read for the events that did not fit.
             let OutboxSize { bytes, messages } = load.limits.outbox;
             load.limits.outbox = OutboxSize { bytes: bytes.max(20_000), messages: messages.max(64) };
         }
-        // Nor is a chunk much larger than what takes it up: a run would do little else than read it again.
+        // Keep chunks close to the outbox size. Otherwise a run would spend most of its time re-reading them.
         let (outbox, chunk) = (load.limits.outbox, load.limits.chunk);
         load.limits.chunk =
             ChunkSize { rows: chunk.rows.min(8 * outbox.messages), bytes: chunk.bytes.min(4 * outbox.bytes) };
         load
     }
 
-    /// In a thousand messages, after how many this client pauses.
+    /// Share of messages, per mille, after which this client pauses.
     #[must_use]
     pub const fn pauses_of(&self, client: u64) -> u64 {
         if self.has_prompt && client == 0 { 0 } else { self.pauses }
     }
 
-    /// Nobody watches.
+    /// A workload without watch clients.
     #[must_use]
     pub fn nobody() -> Self {
         Self { clients: 0, ..Self::draw(&mut Entropy::seeded(0)) }
@@ -534,7 +530,8 @@ impl WatchLoad {
 }
 
 impl Faults {
-    /// How long a call that began before everything was healed may still take: a sync takes four times as long as other calls.
+    /// Maximum duration of a call that started before the faults were healed. A sync takes four times as long as other
+    /// calls.
     #[must_use]
     pub fn slowest_call(&self) -> Duration {
         let sync = if self.slow.millis > 0 { 4 * self.slow.call_millis } else { 0 };
@@ -564,7 +561,7 @@ impl Faults {
             rot: pick(&mut dice_of(seed, "rotten"), &[0, 0, 0, 0, 100, 400]),
         };
         if chance(&mut dice_of(seed, "stuck\0"), 100) {
-            // Longer than the shortest lease lives.
+            // Longer than the shortest lease TTL.
             faults.slow.call_millis = 1_000;
         }
         faults

@@ -1,38 +1,39 @@
-//! What an operator does with the machine of a member: puts another one in its place, for a member that joins, or for one that lost everything.
+//! Operator actions that replace a member's machine, either for a joining member or to simulate total data loss.
 
 use detcd_io::boot::options::RunningCluster;
 
 use crate::machine::Crash;
 use crate::world::{World, configure_as, limited};
 
-/// An order.
+/// An operator action that replaces a member's machine.
 #[derive(Clone, Debug)]
 pub(crate) enum Order {
-    /// A member joins this cluster, on an empty machine.
+    /// A member joins this cluster on an empty machine.
     Join(RunningCluster),
-    /// The machine is lost, with all that was on it. If somebody tells what is known of the cluster, the member is started under its old name, and must not found it again.
+    /// The machine and all its data are lost. If a running cluster is given, the member restarts under its old name and
+    /// must refuse to bootstrap again.
     Wipe(Option<RunningCluster>),
 }
 
-/// What is wanted of a member.
+/// The state that the operator wants a member to be in.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Standing {
-    /// It shall run.
+    /// The member should run.
     Wanted,
-    /// Nobody shall.
+    /// No member should run on this machine.
     Idle,
-    /// It is started once, and must refuse.
+    /// The member is started once and must refuse to start.
     OnTrial,
 }
 
 impl World {
-    /// Ends the member for good.
+    /// Kills the member permanently.
     pub(crate) async fn dismiss(&mut self) {
         self.standing = Standing::Idle;
         self.crash(Crash::Kill).await;
     }
 
-    /// Carries out an order.
+    /// Replaces the machine and reconfigures the member as the action requires.
     pub(crate) async fn carry_out(&mut self, order: Order) {
         self.machine().look().trace.line(|| format!("order: {order:?}"));
         if self.machine.strike(Crash::PowerCut) {

@@ -1,13 +1,15 @@
-//! Less of a run: words that take something away from the options that a seed draws. A seed, its kind and such words are a run again, so that a shrunk run is one line.
+//! Overrides that reduce the options drawn from a seed.
 //!
-//! A word without a number takes a kind of trouble or of work away; one with a number (`clients=2`) sets how much there is. `dice=N` leaves the options as
-//! they are and lets everything that the run itself leaves to chance fall otherwise.
+//! A seed, a kind and a list of overrides identify a run, so a shrunk run fits on one command line.
+//!
+//! An override without a number disables a kind of fault or load. One with a number (`clients=2`) sets an amount.
+//! `dice=N` keeps the options and reseeds all random choices made during the run.
 
 use crate::cluster::options::{Clocks, NetworkFaults, Operations, PartitionOptions};
 use crate::machine::Crash;
 use crate::options::{Kind, Options, Steps};
 
-/// Words without a number, in the order in which a shrinker tries them: what fills most of a diagram goes first.
+/// Overrides without a number, in the order that the shrinker tries them. Those that clutter a diagram most come first.
 pub const WORDS: [&str; 39] = [
     "operations",
     "cuts",
@@ -50,29 +52,29 @@ pub const WORDS: [&str; 39] = [
     "laggard",
 ];
 
-/// Words with a number.
+/// Overrides that take a number.
 pub const NUMBERS: [&str; 8] = ["trouble", "calm", "members", "clients", "keys", "rate", "value-bytes", "dice"];
 
-/// How many keys are left of a crowd.
+/// Number of keys that remain when the large keyspace is disabled.
 const FEW_KEYS: u64 = 40;
 
-/// What is taken away. Each word stands there once.
+/// A list of overrides. Each name occurs at most once.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Overrides {
     words: Vec<(String, Option<u64>)>,
 }
 
 impl Overrides {
-    /// Nothing is.
+    /// An empty list.
     #[must_use]
     pub const fn nothing() -> Self {
         Self { words: Vec::new() }
     }
 
-    /// Reads `crashes,clients=2`.
+    /// Parses a list such as `crashes,clients=2`.
     ///
     /// # Errors
-    /// A word that nobody knows, or one whose number is missing, wrong or too much.
+    /// An override is unknown, or its number is missing, invalid or unexpected.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut overrides = Self::nothing();
         for word in text.split(',').filter(|word| !word.is_empty()) {
@@ -94,7 +96,7 @@ impl Overrides {
         Ok(overrides)
     }
 
-    /// The same, and this.
+    /// Returns a copy with this override appended, replacing any earlier one of the same name.
     #[must_use]
     pub fn and(&self, name: &str, number: Option<u64>) -> Self {
         let mut words: Vec<_> = self.words.iter().filter(|(other, _)| other != name).cloned().collect();
@@ -102,13 +104,12 @@ impl Overrides {
         Self { words }
     }
 
-    /// Whether nothing is taken away.
     #[must_use]
     pub const fn is_nothing(&self) -> bool {
         self.words.is_empty()
     }
 
-    /// The options that are left of those that the seed draws.
+    /// Draws the options for a seed and applies the overrides.
     #[must_use]
     pub fn of(&self, kind: Kind, seed: u64) -> Options {
         let mut options = Options::draw(kind, seed);
@@ -184,14 +185,14 @@ fn take_away(options: &mut Options, name: &str) {
     }
 }
 
-/// One kind stays.
+/// Removes a crash kind, unless it is the only one left.
 fn leave_out(crashes: &mut Vec<Crash>, crash: Crash) {
     if crashes.len() > 1 {
         crashes.retain(|each| *each != crash);
     }
 }
 
-/// Sets how much there is. Never more than the seed drew, but for dice, and never nothing.
+/// Applies a numeric override. Except for the RNG seed, the number is clamped between 1 and the drawn value.
 fn set(options: &mut Options, name: &str, number: u64) {
     let at_most = |drawn: u64| number.clamp(1, drawn.max(1));
     let load = &mut options.load;

@@ -1,4 +1,4 @@
-//! Pauses of the member's process, as a debugger, a snapshot of a virtual machine or a starved host makes them: nothing of it runs, and the clock goes on.
+//! Pauses the member's process, as a debugger, a VM snapshot or a starved host would. The clock keeps running.
 
 use std::time::Duration;
 
@@ -9,20 +9,20 @@ use crate::leases::LeaseRecorder;
 use crate::options::{Faults, dice_of};
 use crate::world::World;
 
-/// The shortest and the longest pause, in milliseconds.
+/// Minimum and maximum length of a pause.
 const PAUSE_MILLIS: (u64, u64) = (100, 6_000);
 
-/// How long a pause that has to wait for its victim waits before it looks again.
+/// How long a leader-only fault is postponed while the member is not the leader.
 pub(crate) const AGAIN: Duration = Duration::from_millis(200);
 
-/// When the next one comes, and when the present one ends.
+/// The pause schedule of one member.
 pub(crate) struct Pauses {
     mean_millis: u64,
     only_leaders: bool,
     dice: Entropy,
     begin: Option<Instant>,
     end: Option<Instant>,
-    /// Whether something else disturbs the member as well.
+    /// Whether another fault is also affecting the member.
     is_disturbed: bool,
     leases: LeaseRecorder,
 }
@@ -41,12 +41,12 @@ impl Pauses {
         self.begin = (self.mean_millis > 0).then(|| Instant::now() + Duration::from_millis(millis));
     }
 
-    /// When something is due here.
+    /// When the current pause ends, or else when the next one starts.
     pub(crate) fn next(&self) -> Option<Instant> {
         self.end.or(self.begin)
     }
 
-    /// Begins or ends a pause, if it is time. A member that is not there is not paused.
+    /// Starts or ends a pause if one is due. Only a serving member is paused.
     pub(crate) fn strike(&mut self, world: &World) {
         let now = Instant::now();
         if self.end.is_some_and(|end| end <= now || !world.is_up()) {
@@ -66,7 +66,7 @@ impl Pauses {
         }
     }
 
-    /// Ends the present pause.
+    /// Ends the current pause, if any.
     pub(crate) fn relieve(&mut self, world: &World) {
         if self.end.take().is_some() {
             world.resume();
@@ -74,13 +74,13 @@ impl Pauses {
         }
     }
 
-    /// Something disturbs the member.
+    /// Records that another fault has started to affect the member.
     pub(crate) fn trouble(&mut self) {
         self.is_disturbed = true;
         self.leases.trouble();
     }
 
-    /// It is over.
+    /// Records that the other fault has ended.
     pub(crate) fn relief(&mut self) {
         self.is_disturbed = false;
         self.tell_relief();

@@ -1,8 +1,8 @@
-//! Appetite: what makes a simulated watch stream slow.
+//! Credit-based flow control for simulated watch streams.
 //!
-//! madsim passes messages through queues without bounds, so a server never notices that a client does not read. Here each response of a watch stream
-//! needs a credit, which the client gives back when it has read the message. Without a credit the stream is not asked for its next message – exactly what flow
-//! control does to the real one.
+//! madsim passes messages through unbounded queues, so a server would never notice that a client has stopped reading.
+//! Here each watch response needs a credit, which the client returns after reading the message. A stream without
+//! credits is not polled, exactly as under real flow control.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -17,10 +17,10 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::store::SimBackend;
 
-/// The request metadata that names a stream's gate.
+/// The request metadata key that holds a stream's gate ID.
 pub const GATE: &str = "sim-gate";
 
-/// The gates of all streams of a run. Clones share them.
+/// The gates of all streams in a run. Clones share the same gates.
 #[derive(Clone, Default)]
 pub struct ReadGates {
     gates: Arc<Mutex<BTreeMap<u64, Gate>>>,
@@ -33,7 +33,7 @@ struct Gate {
 }
 
 impl ReadGates {
-    /// A new gate with so many credits: its number.
+    /// Creates a gate with the given credits and returns its ID.
     #[must_use]
     pub fn open(&self, credits: u64) -> u64 {
         let mut gates = self.lock();
@@ -42,7 +42,7 @@ impl ReadGates {
         number
     }
 
-    /// The client has read a message.
+    /// Returns a credit after the client has read a message.
     pub fn give(&self, number: u64) {
         let waiting = self.lock().get_mut(&number).and_then(|gate| {
             gate.credits += 1;
@@ -74,14 +74,13 @@ impl ReadGates {
     }
 }
 
-/// The Watch service behind gates.
+/// The Watch service with flow control on its response streams.
 pub struct GatedWatch {
     inner: Arc<WatchService<SimBackend>>,
     gates: ReadGates,
 }
 
 impl GatedWatch {
-    /// `inner` behind `gates`.
     #[must_use]
     pub const fn new(inner: Arc<WatchService<SimBackend>>, gates: ReadGates) -> Self {
         Self { inner, gates }
@@ -101,12 +100,12 @@ impl Watch for GatedWatch {
     }
 }
 
-/// Responses that wait for credits.
+/// A response stream that needs a credit for each message.
 pub struct GatedResponses {
     inner: Responses<SimBackend>,
     gates: ReadGates,
     number: u64,
-    /// Held as long as the stream goes on.
+    /// Keeps the service alive for the lifetime of the stream.
     _service: Arc<WatchService<SimBackend>>,
 }
 

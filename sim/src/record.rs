@@ -1,7 +1,8 @@
-//! What a run leaves: the history that clients saw, and the trace of everything, as a hash.
+//! Records the client-visible history of a run and a hash of its full trace.
 //!
-//! The history is what the oracles judge. The order of its events is the real order: one counter runs through invocations and completions. The
-//! trace is the proof that a seed is a run: two runs of one seed have the same hash, or something outside the seed has a say.
+//! The oracles check the history. Its events are in real-time order, because invocations and completions share one
+//! counter. The trace hash proves determinism: if two runs of one seed have different hashes, something other than the
+//! seed affects them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -18,47 +19,36 @@ use crate::lease_writes::LeaseWrite;
 use crate::leases::now;
 use crate::timeline::{Timeline, TimelineEntry, TraceEvent};
 
-/// What a client asked for.
+/// A client request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Ask {
-    /// One key is written.
     Put(pb::PutRequest),
-    /// Keys are read.
     Range(pb::RangeRequest),
-    /// Keys are read as a stream.
+    /// A streamed range.
     Stream(pb::RangeRequest),
-    /// Keys are deleted.
     Delete(pb::DeleteRangeRequest),
-    /// A transaction.
     Txn(pb::TxnRequest),
-    /// The history of all keys is hashed.
     HashKv(pb::HashKvRequest),
-    /// History is forgotten.
     Compact(pb::CompactionRequest),
 }
 
-/// How a request is answered for which the store has no room. Under a quota it may have been carried out all the same.
+/// The error for a request that the store has no space for. Under a quota, the request may still have been applied.
 pub const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
-/// What it was told.
+/// A successful response to an [`Ask`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum Answer {
-    /// To a put.
     Put(pb::PutResponse),
-    /// To a range, or the chunks of a stream put together.
+    /// A range response, or the merged chunks of a streamed range.
     Range(pb::RangeResponse),
-    /// To a range delete.
     Delete(pb::DeleteRangeResponse),
-    /// To a transaction.
     Txn(pb::TxnResponse),
-    /// To a hash.
     HashKv(pb::HashKvResponse),
-    /// To a compaction.
     Compact(pb::CompactionResponse),
 }
 
 impl Ask {
-    /// A number that stands for it.
+    /// A checksum of the request, for the trace hash.
     #[must_use]
     pub fn digest(&self) -> u64 {
         match self {
@@ -73,7 +63,7 @@ impl Ask {
 }
 
 impl Answer {
-    /// A number that stands for it.
+    /// A checksum of the response, for the trace hash.
     #[must_use]
     pub fn digest(&self) -> u64 {
         match self {
@@ -86,7 +76,6 @@ impl Answer {
         }
     }
 
-    /// What every answer begins with.
     #[must_use]
     pub const fn header(&self) -> Option<&pb::ResponseHeader> {
         match self {
@@ -99,7 +88,6 @@ impl Answer {
         }
     }
 
-    /// The same, to be changed.
     pub const fn header_mut(&mut self) -> Option<&mut pb::ResponseHeader> {
         match self {
             Self::Put(response) => response.header.as_mut(),
@@ -115,18 +103,18 @@ impl Answer {
 /// How an operation ended.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
-    /// With its answer.
+    /// The request succeeded.
     Answered(Answer),
-    /// With an error that every member would give: nothing was changed.
+    /// Failed with an error that every member would return. Nothing was changed.
     Rejected(Code, String),
-    /// Turned away before it was proposed: nothing was changed.
+    /// Refused before it was proposed. Nothing was changed.
     Refused(String),
-    /// The client cannot know.
+    /// The client cannot know whether the request took effect.
     Uncertain(String),
 }
 
 impl Outcome {
-    /// A number that stands for it.
+    /// A checksum of the outcome, for the trace hash.
     #[must_use]
     pub fn digest(&self) -> u64 {
         match self {
@@ -138,35 +126,31 @@ impl Outcome {
     }
 }
 
-/// One operation of one client.
+/// A completed client operation.
 #[derive(Clone, Debug)]
 pub struct Operation {
-    /// Which client.
     pub client: u64,
-    /// What for.
     pub ask: Ask,
-    /// Its place among all events when it was sent.
+    /// Event number of the invocation.
     pub invoked: u64,
-    /// Its place when it ended.
+    /// Event number of the completion.
     pub completed: u64,
-    /// The place of the member that it went to last.
+    /// Index of the member that the request was last sent to.
     pub place: usize,
-    /// How.
     pub outcome: Outcome,
-    /// When it was sent, by virtual time.
+    /// Virtual time at which the request was sent.
     pub sent: Duration,
-    /// How long it took.
     pub took: Duration,
 }
 
 impl Operation {
-    /// One of a client that is alone, in no time: what oracles are tried with.
+    /// Creates an operation of client 0 with zero latency, for testing oracles.
     #[must_use]
     pub const fn told(ask: Ask, (invoked, completed): (u64, u64), outcome: Outcome) -> Self {
         Self { client: 0, ask, invoked, completed, place: 0, outcome, sent: Duration::ZERO, took: Duration::ZERO }
     }
 
-    /// The revision that it was answered with; the first one, if it has no answer.
+    /// The revision of the response, or 1 if the operation did not succeed.
     #[must_use]
     pub fn revision(&self) -> i64 {
         match &self.outcome {
@@ -175,7 +159,7 @@ impl Operation {
         }
     }
 
-    /// The revision of a compaction that was carried out for it.
+    /// The compaction revision, if this is a successful compaction.
     const fn compacted(&self) -> Option<i64> {
         match (&self.ask, &self.outcome) {
             (Ask::Compact(request), Outcome::Answered(_)) => Some(request.revision),
@@ -184,28 +168,29 @@ impl Operation {
     }
 }
 
-/// All operations, in the order of their ends.
+/// Everything that the clients of a run observed.
 #[derive(Clone, Debug, Default)]
 pub struct History {
-    /// The operations.
+    /// KV operations, in completion order.
     pub operations: Vec<Operation>,
-    /// Lease grants and revokes, in the order of their ends.
+    /// Lease grants and revokes, in completion order.
     pub lease_writes: Vec<LeaseWrite>,
-    /// What stores measured of themselves, in order.
+    /// Store size measurements, in order.
     pub sizes: Vec<Sized>,
-    /// The revisions of compactions that members made by age, once somebody has read the log: at which moments is not known here.
+    /// Revisions of the members' periodic auto-compactions, set once the log has been read. Their timing is not
+    /// recorded.
     pub unasked: Option<Vec<i64>>,
-    /// What others than clients of the load were told that needs a right.
+    /// Results of requests that need a permission, from clients outside the KV workload.
     pub claims: Vec<Claim>,
-    /// When lives of members began, and at which places.
+    /// Each process start, as (member index, event number).
     lives: Vec<(usize, u64)>,
-    /// When each operation under way was sent.
+    /// Send time of each in-flight operation, by event number.
     sent: BTreeMap<u64, Duration>,
     events: u64,
 }
 
 impl History {
-    /// How many events there were.
+    /// The number of events so far.
     #[must_use]
     pub const fn events(&self) -> u64 {
         self.events
@@ -218,62 +203,60 @@ impl History {
         self.events
     }
 
-    /// When something began that has not ended, as the end of all trouble.
+    /// The virtual time of an event that was started and never completed, such as the end of the fault phase.
     #[must_use]
     pub fn sent_at(&self, event: u64) -> Duration {
         self.sent[&event]
     }
 
-    /// A life of the member at `place` begins, after so many events.
+    /// Records that a member's process started after `events` events.
     pub fn begin_life(&mut self, place: usize, events: u64) {
         self.lives.push((place, events));
     }
 
-    /// The life of the member at `place` in which something happened: when it began.
+    /// The event number at which the member's process that was current at `event` started.
     #[must_use]
     pub fn life_at(&self, place: usize, event: u64) -> u64 {
         let lives = self.lives.iter().filter(|life| life.0 == place && life.1 < event);
         lives.map(|life| life.1).max().unwrap_or(0)
     }
 
-    /// When the newest life of the member at `place` began.
+    /// The event number at which the member's latest process started.
     #[must_use]
     pub fn begin_of_life(&self, place: usize) -> u64 {
         self.lives.iter().rfind(|life| life.0 == place).map_or(0, |life| life.1)
     }
 }
 
-/// One size of the store.
+/// One measurement of a store's size.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Sized {
-    /// Its place among all events.
+    /// Event number of the measurement.
     pub event: u64,
-    /// The applied index that the store had.
+    /// The store's applied index at that time.
     pub applied: u64,
-    /// Bytes.
     pub bytes: u64,
-    /// The place of its member.
     pub place: usize,
-    /// When the member was seen to go by it.
+    /// Event number at which the member was first seen using this size.
     pub told: Option<u64>,
 }
 
-/// A history that clients and machines share.
+/// A handle to the history, shared by clients and machines.
 #[derive(Clone, Default)]
 pub struct Recorder {
     history: Arc<Mutex<History>>,
-    /// Whose it is, if it is a machine's.
+    /// The owning member, if this is a machine's recorder.
     place: usize,
 }
 
 impl Recorder {
-    /// The same history for the machine at this place.
+    /// Returns a handle to the same history for a member's machine.
     #[must_use]
     pub fn of_member(&self, place: usize) -> Self {
         Self { history: Arc::clone(&self.history), place }
     }
 
-    /// Something begins: its place.
+    /// Records an invocation and returns its event number.
     #[must_use]
     pub fn begin(&self) -> u64 {
         let mut history = self.lock();
@@ -283,7 +266,7 @@ impl Recorder {
         event
     }
 
-    /// An operation ended that went to the member at `place` last.
+    /// Records the completion of an operation, with the member that it was last sent to.
     pub fn end(&self, (client, place): (u64, usize), ask: Ask, invoked: u64, outcome: Outcome) {
         let mut history = self.lock();
         history.events += 1;
@@ -294,19 +277,19 @@ impl Recorder {
         history.operations.push(Operation { client, ask, invoked, completed, place, outcome, sent, took });
     }
 
-    /// Somebody was told something that needs a right, or that it is missing.
+    /// Records that a request that needs a permission was allowed or denied.
     pub fn claim(&self, claim: Claim) {
         self.lock().claims.push(claim);
     }
 
-    /// A life of the machine's member begins.
+    /// Records that this machine's member process started.
     pub fn begin_life(&self) {
         let mut history = self.lock();
         let event = history.events;
         history.begin_life(self.place, event);
     }
 
-    /// The store measured itself.
+    /// Records a measurement of the store's size.
     pub fn size(&self, applied: u64, bytes: u64) {
         let mut history = self.lock();
         history.events += 1;
@@ -314,7 +297,7 @@ impl Recorder {
         history.sizes.push(Sized { event, applied, bytes, place: self.place, told: None });
     }
 
-    /// The member goes by a store of so many bytes.
+    /// Records that the member is using this store size, if it matches the latest measurement.
     pub fn told(&self, bytes: u64) {
         let mut history = self.lock();
         let event = history.events + 1;
@@ -325,26 +308,27 @@ impl Recorder {
         }
     }
 
-    /// These are the revisions of all compactions that there were: what no client asked for, members did by age.
+    /// Takes the revisions of all compactions in the log, and records those that no client requested as
+    /// auto-compactions.
     pub fn compacted(&self, logged: &[i64]) {
         let mut history = self.lock();
         let asked: BTreeSet<i64> = history.operations.iter().filter_map(Operation::compacted).collect();
         history.unasked = Some(logged.iter().copied().filter(|revision| !asked.contains(revision)).collect());
     }
 
-    /// How many operations have ended.
+    /// The number of completed operations.
     #[must_use]
     pub fn ended(&self) -> usize {
         self.lock().operations.len()
     }
 
-    /// The newest revision that anybody was told of.
+    /// The highest revision that any operation returned.
     #[must_use]
     pub fn newest_revision(&self) -> i64 {
         self.lock().operations.iter().map(Operation::revision).max().unwrap_or(1)
     }
 
-    /// What was recorded so far.
+    /// Locks and returns the history recorded so far.
     pub fn history(&self) -> std::sync::MutexGuard<'_, History> {
         self.lock()
     }
@@ -354,27 +338,25 @@ impl Recorder {
     }
 }
 
-/// What one watcher was told on one stream.
+/// The responses that one watcher received on one stream.
 #[derive(Clone, Debug)]
 pub struct Watched {
-    /// Whose it was.
     pub client: u64,
-    /// The member that it was created at.
+    /// The member on which the watcher was created.
     pub member: MemberId,
-    /// What it asked for.
     pub request: pb::WatchCreateRequest,
-    /// When it was created, by virtual time.
+    /// Virtual time of creation.
     pub begun: Duration,
-    /// The store's revision then.
+    /// The store's revision at creation.
     pub created: i64,
-    /// Everything after that, in order: changes, progress, its end.
+    /// All later responses, in order: events, progress notifications and the cancellation.
     pub responses: Vec<pb::WatchResponse>,
-    /// When each of them came, by virtual time.
+    /// Virtual arrival time of each response.
     pub times: Vec<Duration>,
 }
 
 impl Watched {
-    /// A watcher that was just created.
+    /// Starts the history of a watcher from its creation response.
     #[must_use]
     pub fn new(client: u64, request: pb::WatchCreateRequest, response: &pb::WatchResponse) -> Self {
         let (created, member) = response.header.as_ref().map_or((0, 0), |header| (header.revision, header.member_id));
@@ -383,19 +365,19 @@ impl Watched {
         Self { client, member: MemberId(member), request, begun, created, responses, times }
     }
 
-    /// It is told something.
+    /// Records a response and its arrival time.
     pub fn add(&mut self, response: &pb::WatchResponse) {
         self.responses.push(response.clone());
         self.times.push(Duration::from_nanos(nanos()));
     }
 
-    /// The first revision that concerns it.
+    /// The watcher's effective start revision.
     #[must_use]
     pub fn first(&self) -> i64 {
         if self.request.start_revision == 0 { self.created + 1 } else { self.request.start_revision }
     }
 
-    /// The first revision that it was not told of, as far as a client can know.
+    /// The first revision that the watcher has not received, as far as a client can know.
     #[must_use]
     pub fn next(&self) -> i64 {
         let told = |response: &pb::WatchResponse| match response.events.last() {
@@ -407,28 +389,28 @@ impl Watched {
     }
 }
 
-/// What all watchers were told.
+/// The histories of all watchers.
 #[derive(Debug, Default)]
 pub struct WatchRecord {
-    /// Each watcher on each stream.
+    /// One entry per watcher and stream.
     pub all: Vec<Watched>,
-    /// Which clients came to their end, and whether they had seen everything.
+    /// The clients that have finished, and whether each had received every event.
     pub ended: BTreeMap<u64, bool>,
 }
 
-/// A record that watchers share.
+/// A handle to the watch record, shared by all watch clients.
 #[derive(Clone, Default)]
 pub struct Watches {
     record: Arc<Mutex<WatchRecord>>,
 }
 
 impl Watches {
-    /// What was recorded so far.
+    /// Locks and returns the record.
     pub fn record(&self) -> std::sync::MutexGuard<'_, WatchRecord> {
         self.record.lock().expect("a panic ends the run")
     }
 
-    /// A watcher was created: its number.
+    /// Registers a new watcher and returns its index.
     #[must_use]
     pub fn begin(&self, watched: Watched) -> usize {
         let mut record = self.record();
@@ -436,42 +418,41 @@ impl Watches {
         record.all.len() - 1
     }
 
-    /// It was told something.
+    /// Records a response for a watcher.
     pub fn add(&self, number: usize, response: &pb::WatchResponse) {
         self.record().all[number].add(response);
     }
 
-    /// Where it would go on.
+    /// The revision from which a watcher would resume.
     #[must_use]
     pub fn next_of(&self, number: usize) -> Option<i64> {
         self.record().all.get(number).map(Watched::next)
     }
 
-    /// A client came to its end.
+    /// Records that a client has finished.
     pub fn end(&self, client: u64, has_seen: bool) {
         self.record().ended.insert(client, has_seen);
     }
 }
 
-/// What becomes of trace lines besides their hash.
+/// What happens to trace lines after they are hashed.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Lines {
-    /// They are forgotten.
     Forget,
-    /// They are printed.
+    /// Print them to stdout.
     Print,
 }
 
-/// The trace of a run. Clones share it.
+/// The trace of a run. Clones share the same trace.
 #[derive(Clone)]
 pub struct Trace {
     hash: Arc<Mutex<u64>>,
     lines: Lines,
-    /// The member that it is about, if there are several.
+    /// The member that this handle writes about, in multi-member runs.
     member: Option<usize>,
-    /// What a diagram is made of, if somebody wants one.
+    /// The timeline for a diagram, if one was requested.
     film: Option<Timeline>,
-    /// The clock of the run, once it has begun.
+    /// The run's clock, once the run has started.
     clock: Arc<OnceLock<TimeHandle>>,
 }
 
@@ -479,33 +460,32 @@ const FNV_START: u64 = 0xcbf2_9ce4_8422_2325;
 const FNV_PRIME: u64 = 0x0100_0000_01b3;
 
 impl Trace {
-    /// An empty trace.
     #[must_use]
     pub fn new(lines: Lines) -> Self {
         let (hash, clock) = (Arc::new(Mutex::new(FNV_START)), Arc::default());
         Self { hash, lines, member: None, film: None, clock }
     }
 
-    /// An empty trace of a run that is filmed.
+    /// Creates an empty trace that also records a timeline.
     #[must_use]
     pub fn filmed(film: Timeline) -> Self {
         Self { film: Some(film), ..Self::new(Lines::Forget) }
     }
 
-    /// The same trace, to be written about one of several members.
+    /// Returns a handle to the same trace that attributes its lines to one member.
     #[must_use]
     pub fn of_member(&self, place: usize) -> Self {
         Self { member: Some(place), ..self.clone() }
     }
 
-    /// Adds a line, with the virtual time.
+    /// Adds a line, stamped with the virtual time.
     pub fn line(&self, text: impl FnOnce() -> String) {
         let text = text();
         self.show(|| TraceEvent::Note(text.clone()));
         self.note(&[u64::from(crc32c::crc32c(text.as_bytes()))], || text);
     }
 
-    /// Adds a line that is one of very many: these numbers stand for it, and its text is made only to be printed.
+    /// Adds a high-frequency line. Only `facts` are hashed, and the text is formatted only if it is printed.
     pub fn note(&self, facts: &[u64], text: impl FnOnce() -> String) {
         let nanos = self.nanos();
         let mut hash = self.hash.lock().expect("a panic ends the run");
@@ -520,19 +500,20 @@ impl Trace {
         }
     }
 
-    /// Films what happens, about the trace's own member. No part of the hash, and made only if somebody wants it.
+    /// Adds a timeline event for this handle's member. The event is not hashed, and is built only if there is a
+    /// timeline.
     pub fn show(&self, scene: impl FnOnce() -> TraceEvent) {
         self.show_at(self.member, scene);
     }
 
-    /// The same, about this member.
+    /// Adds a timeline event for the given member.
     pub fn show_at(&self, place: Option<usize>, scene: impl FnOnce() -> TraceEvent) {
         if let Some(film) = &self.film {
             film.add(TimelineEntry { nanos: self.nanos(), place, scene: scene() });
         }
     }
 
-    /// Virtual nanoseconds since the run began.
+    /// Virtual nanoseconds since the start of the run.
     fn nanos(&self) -> u64 {
         if self.clock.get().is_none()
             && let Some(clock) = TimeHandle::try_current()
@@ -549,7 +530,7 @@ impl Trace {
     }
 }
 
-/// Virtual nanoseconds since the run began, for what is no trace.
+/// Virtual nanoseconds since the start of the run, for callers without a trace.
 fn nanos() -> u64 {
     nanos_by(TimeHandle::try_current().as_ref())
 }
@@ -564,11 +545,11 @@ fn print(nanos: u64, text: &str) {
 }
 
 const fn mix(hash: u64, fact: u64) -> u64 {
-    // The prime moves low bits up only; the turn brings high ones down.
+    // Multiplication only propagates bits upward. The rotation brings the high bits back down.
     (hash ^ fact).wrapping_mul(FNV_PRIME).rotate_left(29)
 }
 
-/// A number that stands for a message.
+/// The CRC-32C of a message's encoding.
 #[must_use]
 pub fn digest(message: &impl prost::Message) -> u64 {
     u64::from(crc32c::crc32c(&message.encode_to_vec()))

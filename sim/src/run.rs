@@ -1,6 +1,7 @@
-//! One run: a seed in, a verdict out.
+//! Executes one simulation run and returns its verdict.
 //!
-//! Every run has a thread of its own, because the standard library's hash maps draw their order once per thread. A panic in it is a finding.
+//! Every run has its own thread, because the standard library seeds its hash maps once per thread. A panic in the run
+//! is reported as a violation.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
@@ -22,35 +23,34 @@ use crate::options::Options;
 use crate::record::{Lines, Recorder, Trace};
 use crate::world::World;
 
-/// What a run came to.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Verdict {
-    /// Which run.
     pub seed: u64,
-    /// The first broken promise.
+    /// The first invariant violation.
     pub violation: Option<Violation>,
-    /// The hash of its trace.
+    /// The hash of the trace.
     pub hash: u64,
-    /// Operations that ended.
+    /// Number of completed operations.
     pub operations: usize,
-    /// Virtual seconds.
+    /// Duration in virtual seconds.
     pub seconds: u64,
 }
 
-/// What the seed of a machine and that of its crashes differ by.
+/// XORed with a machine's seed to derive the seed for its crashes.
 pub(crate) const FATE: u64 = 0x6661_7465;
-/// Virtual time after which a run counts as one that does not end.
+/// Virtual time after which a run is considered hung.
 const LIFETIME_MAX: Duration = Duration::from_secs(600);
-/// How long operations on a single member may still be in doubt when it is healed: longer than any of them waits.
+/// How long operations on a single member may remain uncertain after healing. Longer than any of them waits.
 const SETTLE: Duration = Duration::from_secs(2);
 
-/// Runs `options`.
+/// Runs a simulation with these options.
 #[must_use]
 pub fn run(options: &Options, mutant: Option<Mutant>, lines: Lines) -> Verdict {
     run_into(options, mutant, &Trace::new(lines), &Recorder::default())
 }
 
-/// The same, with the trace and the history in the caller's hands: whatever comes of the run, they are there.
+/// Runs a simulation into the caller's trace and recorder, which remain available even if the run panics.
 #[must_use]
 pub fn run_into(options: &Options, mutant: Option<Mutant>, trace: &Trace, recorder: &Recorder) -> Verdict {
     let (options, seed) = (options.clone(), options.seed);
@@ -76,7 +76,7 @@ pub fn run_into(options: &Options, mutant: Option<Mutant>, trace: &Trace, record
     verdict
 }
 
-/// Plays a simulation on a thread of its own. A panic is an assertion that failed.
+/// Runs a simulation on a dedicated thread. A panic is reported as an assertion violation.
 pub(crate) fn on_thread<T, F>(seed: u64, play: impl FnOnce() -> F + Send + 'static) -> Result<T, Violation>
 where
     T: Send + 'static,
@@ -101,7 +101,8 @@ where
     })
 }
 
-/// Drops what the tasks of members and clients hold. A suspended task of madsim's owns itself, so that without this each run would leave some megabytes behind. A run that panics does not get here, and does.
+/// Drops the tasks of all members and clients. A suspended madsim task owns itself, so each run would otherwise leak
+/// several megabytes. A run that panics skips this and does leak.
 fn end_tasks(runtime: &Runtime) {
     let handle = runtime.handle();
     for node in handle.metrics().num_tasks_by_node().into_keys() {
@@ -110,33 +111,32 @@ fn end_tasks(runtime: &Runtime) {
     runtime.block_on(async { tokio::time::sleep(Duration::from_millis(1)).await });
 }
 
-/// The members of a run, and who looks after them: a single one ([`World`]) or a [`Cluster`].
+/// The supervised members of a run: a single member ([`World`]) or a [`Cluster`].
 pub(crate) trait Members {
-    /// Each of them.
     fn worlds(&self) -> &[World];
 
-    /// Starts whoever changes who leads and who belongs to them.
+    /// Starts the tasks that transfer leadership and change the membership.
     fn start_operators(&self, _context: &ClientContext) -> Vec<JoinHandle<()>> {
         Vec::new()
     }
 
-    /// Starts them, and lets the faults of the options come and go.
+    /// Starts the members and runs the fault injection phase.
     async fn inject_faults(&mut self, options: &Options) -> Result<(), Violation>;
 
-    /// Waits until everybody serves who should, and no operation is in doubt any more because of a fault.
+    /// Waits until every member that should serve does, and faults can no longer leave an operation uncertain.
     async fn heal(&mut self, context: &ClientContext) -> Result<QuietPeriod, Violation>;
 
-    /// Lets so many whole seconds pass.
+    /// Supervises the members for this many whole seconds.
     async fn rest(&mut self, time: Duration) -> Result<(), Violation>;
 
-    /// Lets clients come to their end.
+    /// Waits for the clients to finish.
     async fn wait_for(&mut self, work: impl Future<Output = ()> + Send + 'static) -> Result<(), Violation>;
 
-    /// Stops them in order.
+    /// Shuts the members down gracefully.
     async fn stop(&mut self) -> Result<(), Violation>;
 }
 
-/// A run from its beginning to its verdict.
+/// Runs all phases, from the first start to the oracle checks.
 async fn play(
     mut members: impl Members,
     options: &Options,
@@ -153,13 +153,13 @@ async fn play(
     end(&mut members, &context, &quiet).await
 }
 
-/// Nobody writes any more: the members stop in order, and all oracles judge what is left.
+/// Shuts the members down gracefully and runs all oracles. All writes must have stopped.
 pub(crate) async fn end(
     members: &mut impl Members,
     context: &ClientContext,
     quiet: &QuietPeriod,
 ) -> Result<(), Violation> {
-    // Leases are judged up to here: once members stop, there may be nobody left who could end one.
+    // Capture the lease history now: once members stop, there may be no leader left to expire a lease.
     let mut leases = context.leases.history();
     if let Some(ledger) = members.worlds()[0].ledger() {
         (leases.lives, leases.is_of_several) = (ledger.reigns(), true);
@@ -171,7 +171,7 @@ pub(crate) async fn end(
     judge(context, members.worlds(), &leases, quiet)
 }
 
-/// What the machine holds in the end stands for every byte that was ever written.
+/// Adds a checksum of the machine's final contents to the trace, as a proxy for every byte written during the run.
 fn note_end(machine: &Machine, trace: &Trace) {
     let inner = machine.look();
     let mut crc = 0;

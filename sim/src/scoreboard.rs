@@ -1,4 +1,4 @@
-//! The scoreboard: how many seeds each known bug takes until an oracle sees it (`docs/scoreboard.md`). Only in builds that hold the bugs.
+//! Measures how many seeds it takes to detect each mutant, for `docs/scoreboard.md`. Built only with `--cfg mutants`.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -14,24 +14,24 @@ use crate::record::Lines;
 use crate::run::run;
 use crate::scoreboard_page::{ScoreboardPage, UNKNOWN};
 
-/// Seeds after which a bug counts as not found.
+/// Number of seeds after which a mutant counts as not found.
 const SEEDS_MAX: u64 = 2_000;
 
-/// How often each bug is looked for, and how far apart the first seeds of two hunts are.
+/// Number of searches per mutant, and the distance between their first seeds.
 const HUNTS: u64 = 5;
 const BETWEEN_HUNTS: u64 = 1_000_000;
 
-/// What it took to find a bug.
+/// The cost of detecting a mutant in one search.
 struct Found {
     seeds: u64,
     promise: String,
     seconds: u64,
 }
 
-/// What it took in several hunts.
+/// The results of all searches for one mutant.
 struct Hunts {
     found: Vec<Found>,
-    /// The most seeds of a hunt.
+    /// Maximum number of seeds per search.
     count: u64,
 }
 
@@ -42,12 +42,13 @@ impl Hunts {
         Self { found, count }
     }
 
-    /// Whether every one found it.
+    /// Whether every search detected the mutant.
     fn is_found(&self) -> bool {
         self.found.len() as u64 == HUNTS
     }
 
-    /// The cells of its row: seeds of the hunt in the middle, of the quickest and the longest one, what saw it, and the virtual time in the middle.
+    /// Formats the table cells: seeds (median, minimum and maximum), the detecting oracles, and the median virtual
+    /// time.
     fn row(&self) -> String {
         let Self { found, count } = self;
         let missed = HUNTS - found.len() as u64;
@@ -60,7 +61,7 @@ impl Hunts {
             numbers
         };
         let (seeds, seconds) = (sorted(|found| found.seeds), sorted(|found| found.seconds));
-        // Hunts without a catch were longer than all others.
+        // Searches that found nothing count as longer than all others.
         let middle = HUNTS as usize / 2;
         let most = if missed > 0 { format!("not in {count}") } else { seeds[seeds.len() - 1].to_string() };
         let mut promises: Vec<(usize, &str)> = Vec::new();
@@ -76,9 +77,10 @@ impl Hunts {
     }
 }
 
-/// Looks for every bug, or for one, from the first seed on and with at most so many seeds each, and writes the table, after each bug. Rows of bugs that it does not look for stay.
+/// Searches for every mutant, or only the selected one, from the first seed and up to the seed limit. Rewrites the
+/// table after each mutant and keeps the rows of mutants that were not searched.
 pub(crate) fn score(hunt: &Arguments, scoreboard: &Path) -> io::Result<bool> {
-    // The runs of a bug panic on purpose.
+    // Runs with a mutant are expected to panic.
     std::panic::set_hook(Box::new(|_| {}));
     let kind = hunt.subject.kind;
     let count = if hunt.count <= 1 { SEEDS_MAX } else { hunt.count };
@@ -99,7 +101,7 @@ pub(crate) fn score(hunt: &Arguments, scoreboard: &Path) -> io::Result<bool> {
     Ok(missed == 0)
 }
 
-/// The page as it is. Whether it can be read and written shows here, and not after the first hunt.
+/// Reads the current page. Opens it for writing too, so that an unwritable file fails before the first search.
 fn before(scoreboard: &Path) -> io::Result<String> {
     let mut file = File::options().read(true).append(true).create(true).open(scoreboard)?;
     let mut page = String::new();
@@ -107,7 +109,7 @@ fn before(scoreboard: &Path) -> io::Result<String> {
     Ok(page)
 }
 
-/// Runs seeds in their order until one of them breaks a promise.
+/// Runs seeds in order until one violates an invariant.
 fn hunt(mutant: Mutant, kind: Kind, first: u64, count: u64, jobs: u64) -> Option<Found> {
     let best: Mutex<Option<(u64, String)>> = Mutex::default();
     let seconds = Mutex::new(0);

@@ -1,25 +1,28 @@
-//! The page of the scoreboard as text: four tables, of which a hunt writes one and leaves the others as they are. A build that holds no bugs only tests it.
+//! Parses and renders the scoreboard page.
+//!
+//! The page has four tables. A search rewrites one and leaves the others unchanged. Builds without mutants compile this
+//! module only for its tests.
 
 use std::collections::BTreeMap;
 
 use crate::options::Kind;
 
-/// The commit of a row that nobody has told.
+/// Placeholder for a row whose commit is unknown.
 pub(crate) const UNKNOWN: &str = "-";
-/// Cells of a row.
+/// Number of cells per row.
 const CELLS: usize = 6;
 
-/// The page: the table that is hunted for, and the others as they were.
+/// The scoreboard page: the parsed table being updated, and the other sections verbatim.
 pub(crate) struct ScoreboardPage {
-    /// What the page says before the first heading, and below each of [`HEADINGS`].
+    /// The text before the first heading, then the text under each of [`HEADINGS`].
     parts: [String; 4],
-    /// Rows by the names of their bugs.
+    /// Rows by mutant name.
     pub(crate) rows: BTreeMap<String, String>,
-    /// What stands behind them.
+    /// The text after the table.
     notes: String,
 }
 
-/// The part that has the table of a kind.
+/// The index of the section that holds a kind's table.
 const fn part_of(kind: Kind) -> usize {
     match kind {
         Kind::Engine | Kind::Server => 0,
@@ -46,7 +49,7 @@ impl ScoreboardPage {
         Self { parts: parts.map(|part| part.trim().to_owned()), rows, notes }
     }
 
-    /// The page, with the rows of these bugs, in this order.
+    /// Renders the page with the rows of these mutants, in this order.
     pub(crate) fn page(&self, kind: Kind, hunted: &[String]) -> String {
         let rows = hunted.iter().filter_map(|name| self.rows.get(name));
         let rows: String = rows.map(|row| format!("{row}\n")).collect();
@@ -64,9 +67,9 @@ impl ScoreboardPage {
     }
 }
 
-/// The headings of all tables but the first one.
+/// The headings of all tables but the first.
 const HEADINGS: [&str; 3] = ["## Between members\n", "## Of rights\n", "## Of locks\n"];
-/// What each table begins with.
+/// The introduction and header row of each table.
 const HEADS: [&str; 4] = [HEAD, CLUSTERS_HEAD, USERS_HEAD, LOCKS_HEAD];
 
 const HEAD: &str = "# Scoreboard: known bugs and what finds them
@@ -99,7 +102,7 @@ The same, looked for by runs with clients that take locks (`make mutants KIND=se
 |---|---|---|---|---|---|
 ";
 
-/// A row that stays: one from before rows had a commit gets the cell for it.
+/// Adds the commit cell to a row in the old format, which had none.
 fn whole(row: &str) -> String {
     let is_older = row.matches('|').count() == CELLS;
     if is_older { format!("{row} {UNKNOWN} |") } else { row.to_owned() }
@@ -122,7 +125,7 @@ mod tests {
         let (mine, other) = page.split_once(clusters).expect("both tables");
         assert!(mine.contains(&format!("|\n{hunted}\n{OLDER} - |\n\nA note.\n")), "{mine}");
         assert_eq!(other.trim(), OLDER, "the other table stays as it is");
-        // What was written is read.
+        // The rendered page round-trips.
         let again =
             ScoreboardPage::read(&page, Kind::Engine).page(Kind::Engine, &["First".to_owned(), "Second".to_owned()]);
         assert_eq!(again, page);

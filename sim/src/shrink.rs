@@ -1,7 +1,7 @@
-//! A smaller run that breaks the same promise: simpler options, one after the other, as long as the promise still breaks.
+//! Shrinks a failing run by simplifying its options one at a time, as long as the same invariant is still violated.
 //!
-//! The order of what is tried follows from the options alone, and every run from its options, so that shrinking a seed always ends at the same run. It is bounded by
-//! the number of runs and by their virtual time. Oracles stay what they are: only what happens is made less.
+//! Shrinking is deterministic: the order of attempts depends only on the options, and so does each run. It is limited
+//! by the number of runs and by their total virtual time. Only faults and load are reduced; the oracles are unchanged.
 
 use crate::check::{Promise, Violation};
 use crate::mutants::Mutant;
@@ -10,49 +10,47 @@ use crate::overrides::{Overrides, WORDS};
 use crate::record::Lines;
 use crate::run::{Verdict, run};
 
-/// Runs that are tried at most.
+/// Maximum number of runs to try.
 pub const ATTEMPTS_MAX: u64 = 250;
-/// Virtual seconds that are tried at most: less than a minute of one core.
+/// Maximum total virtual time of all attempts: less than a minute on one core.
 pub const SECONDS_MAX: u64 = 3_000;
-/// Letters of a violation's text that must stay, where its promise alone says little.
+/// Number of leading characters of a violation's message that must match, for invariants that are too broad on their
+/// own.
 const TEXT_MAX: usize = 60;
 
-/// A run that broke a promise.
+/// A run that violated an invariant.
 #[derive(Clone, Debug)]
 pub struct Broken {
-    /// What kind.
     pub kind: Kind,
-    /// Which seed.
     pub seed: u64,
-    /// What was taken away already.
+    /// The overrides already applied.
     pub overrides: Overrides,
-    /// The bug in it, if somebody put one there.
+    /// The injected mutant, if any.
     pub mutant: Option<Mutant>,
-    /// The promise, and what shows it.
     pub violation: Violation,
 }
 
-/// What came of it.
+/// The result of shrinking.
 #[derive(Clone, Debug)]
 pub struct Shrunk {
-    /// The smallest run that was found.
+    /// The smallest failing run found.
     pub broken: Broken,
-    /// Runs that it took.
+    /// Number of runs tried.
     pub attempts: u64,
-    /// Their virtual seconds.
+    /// Total virtual time of those runs.
     pub seconds: u64,
 }
 
-/// What a run of these options comes to.
+/// Executes a run with the given options.
 pub type Play<'a> = &'a mut dyn FnMut(&Options) -> Verdict;
 
-/// Looks for a smaller run that breaks the same promise.
+/// Searches for a smaller run that violates the same invariant.
 #[must_use]
 pub fn shrink(broken: &Broken) -> Shrunk {
     shrink_by(broken, &mut |options| run(options, broken.mutant, Lines::Forget))
 }
 
-/// The same, where runs are whatever `play` makes of options.
+/// Like `shrink`, with a custom function that executes each run.
 #[must_use]
 pub fn shrink_by(broken: &Broken, play: Play<'_>) -> Shrunk {
     let mut shrunk = Shrunk { broken: broken.clone(), attempts: 0, seconds: 0 };
@@ -67,16 +65,16 @@ pub fn shrink_by(broken: &Broken, play: Play<'_>) -> Shrunk {
     }
 }
 
-/// What to try, in this order: first what makes all further attempts shorter.
+/// The overrides to try, in order. Those that shorten all later attempts come first.
 fn steps(broken: &Broken) -> Vec<(&'static str, Option<u64>)> {
     let options = broken.overrides.of(broken.kind, broken.seed);
     let mut steps = Vec::new();
-    // How much is answered in the end is the very thing that this promise is about.
+    // These invariants are about the responses in the quiet phase, so keep its length and its clients.
     let is_about_the_end = matches!(broken.violation.promise, Promise::Progress | Promise::Latency);
     if !is_about_the_end {
         steps.push(("calm", Some(2)));
     }
-    // Until then, nothing is different if the trouble ends right after it.
+    // Ending the fault phase just after the violation changes nothing before it.
     let seen = broken.violation.evidence.at.map(|at| ("trouble", Some(at.as_secs() + 1)));
     steps.extend(seen);
     steps.extend([3, 8, 20].map(|seconds| ("trouble", Some(seconds))));
@@ -94,7 +92,8 @@ impl Shrunk {
         ATTEMPTS_MAX <= self.attempts || SECONDS_MAX <= self.seconds
     }
 
-    /// Tries with so much less, as the dice fall and once as they might have fallen. Says whether the promise still breaks.
+    /// Tries one more override, first with the current seed and then with a different one. Returns whether the
+    /// violation still reproduces.
     fn attempt(&mut self, name: &'static str, number: Option<u64>, play: Play<'_>) -> bool {
         let before = self.options(&self.broken.overrides);
         let overrides = self.broken.overrides.and(name, number);
@@ -116,7 +115,7 @@ impl Shrunk {
         let options = self.options(&overrides);
         let verdict = play(&options);
         self.attempts += 1;
-        // A run that ended in a panic tells no time.
+        // A run that panicked reports no duration.
         self.seconds += if verdict.seconds == 0 { options.trouble_seconds } else { verdict.seconds };
         let Some(violation) = verdict.violation.filter(|violation| is_same(violation, &self.broken.violation)) else {
             return false;
@@ -126,7 +125,7 @@ impl Shrunk {
     }
 }
 
-/// Whether something is less than before. Some words change nothing, or take away what is gone.
+/// Whether the options are a real reduction. Some overrides have no effect, or disable what is already off.
 fn is_less(options: &Options, before: &Options) -> bool {
     let is_longer = options.trouble_seconds > before.trouble_seconds
         || options.load.clients > before.load.clients
@@ -134,7 +133,8 @@ fn is_less(options: &Options, before: &Options) -> bool {
     !is_longer && options != before
 }
 
-/// Whether two runs broke the same promise. Where the promise can break in very different ways, by the same words, too, numbers apart.
+/// Whether two runs violated the same invariant. For broad invariants, the message prefixes must also match, ignoring
+/// digits.
 fn is_same(violation: &Violation, other: &Violation) -> bool {
     let words = |violation: &Violation| {
         let letters = violation.what.chars().filter(|letter| !letter.is_ascii_digit());

@@ -1,7 +1,8 @@
-//! A backend that is durable only when a commit has returned, on the machine's terms.
+//! A simulated store backend, whose changes are guaranteed durable only once a commit has returned.
 //!
-//! A commit is one transaction: a crash leaves all of it or nothing. The tables live in the machine and belong to a file of the store's directory, whatever its name: if a power
-//! cut undoes the name, they are gone, and if it undoes a rename, the earlier file's tables are the store's again – as with LMDB.
+//! A commit is atomic: a crash leaves all of it or none. The tables live in the machine and belong to the inode of a
+//! file in the store directory, not to its name. As with LMDB, they are lost if a power cut undoes the file's creation,
+//! and the previous file's tables come back if it undoes a rename.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -21,39 +22,39 @@ use crate::disk::{SimDisk, failed};
 use crate::machine::{Inner, Life, Work};
 use crate::options::chance;
 
-/// How the directory of a copy is called, up to its number.
+/// Name prefix of a copy's directory. A number follows it.
 const COPY_PREFIX: &str = "lmdb.copy-";
 
-/// What a row counts for in the size of the store.
+/// The size that each row contributes to the store size.
 pub const ROW_BYTES: u64 = 128;
 
 /// Tables by bucket.
 pub type Tables = BTreeMap<Bucket, BTreeMap<Bytes, Bytes>>;
 
-/// The tables of every file that is a store.
+/// The tables of every store file, by inode.
 pub type Stores = BTreeMap<Inode, Tables>;
 
-/// The store as one life of a member sees it. Clones share it.
+/// The store as seen by one incarnation of a member. Clones share the same store.
 #[derive(Clone)]
 pub struct SimBackend {
     life: Life,
     home: PathBuf,
-    /// The file whose tables these are.
+    /// The file that holds the tables.
     inode: Arc<AtomicU64>,
     copies: Arc<AtomicU64>,
-    /// Whether it carries the bug of [`detcd_io::mutants::Mutant::ReceivedNameNotSynced`].
+    /// Whether the [`detcd_io::mutants::Mutant::ReceivedNameNotSynced`] bug is injected.
     #[cfg(mutants)]
     pub forgets_names: bool,
 }
 
-/// A copy of the tables.
+/// A point-in-time copy of the tables.
 pub struct SimFrozen(Tables);
 
 impl SimBackend {
     /// Opens the store in `directory`.
     ///
     /// # Errors
-    /// The disk failed.
+    /// A disk operation failed.
     pub async fn open(life: Life, directory: PathBuf) -> Result<Self, Fault> {
         let (path, disk) = (directory.join("data.mdb"), SimDisk::new(life.clone()));
         let opened = disk.open(&path, Access::WriteOrCreate).await;
@@ -74,7 +75,7 @@ impl SimBackend {
         }
     }
 
-    /// Removes what an earlier life left.
+    /// Removes copies left by an earlier process.
     async fn remove_copies(&self) -> Result<(), Fault> {
         let Some(parent) = self.home.parent() else { return Ok(()) };
         let disk = SimDisk::new(self.life.clone());
@@ -91,7 +92,7 @@ impl SimBackend {
         self.inode.load(Ordering::Relaxed)
     }
 
-    /// Makes a change of the tables, if there is room for so many bytes.
+    /// Commits a change to the tables, if the disk has `bytes` of free space.
     async fn change(
         &self,
         name: impl FnOnce() -> String,
@@ -104,7 +105,7 @@ impl SimBackend {
                 return Ok(Committed::NoRoom);
             }
             let fails = inner.fails(|failing| &mut failing.commits);
-            // The page that makes a transaction count may have been written all the same.
+            // A failed commit may still have written the page that makes the transaction visible.
             if !fails || chance(&mut inner.dice.fate, 500) {
                 change(inner.stores.entry(inode).or_default());
             }
@@ -114,17 +115,17 @@ impl SimBackend {
     }
 }
 
-/// A number of table `meta`; zero if it is not there.
+/// Reads a big-endian `u64` from the `meta` table. Returns zero if it is missing.
 #[must_use]
 pub fn number(tables: &Tables, key: &[u8]) -> u64 {
     let bytes = tables.get(&Bucket::Meta).and_then(|meta| meta.get(key));
     bytes.and_then(|bytes| bytes.as_ref().try_into().ok()).map_or(0, u64::from_be_bytes)
 }
 
-/// What `batch` makes of `tables`.
+/// Applies `batch` to `tables`.
 ///
 /// # Panics
-/// If a row is written a second time: no backend could take that as it is meant.
+/// If a row is written or removed twice. No backend could handle that correctly.
 pub fn apply_batch(tables: &mut Tables, batch: &Batch) {
     let rows = tables.entry(Bucket::Key).or_default();
     for row in &batch.rows {
@@ -266,12 +267,13 @@ fn scan(tables: &Tables, slice: Slice<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -
     }
 }
 
-/// Whether this is a part of the history, as watchers read it: from one revision to another. (Hashes and starts begin at the first row.)
+/// Whether this is a watcher's scan of the history, from one revision to another. Hashing and startup scan from the
+/// first row.
 const fn is_history(slice: &Slice<'_>) -> bool {
     matches!((slice.bucket, slice.start, slice.end), (Bucket::Key, Bound::Included(_), Bound::Excluded(_)))
 }
 
-/// A map takes no inverted range.
+/// Detects empty and inverted ranges, because a `BTreeMap` panics on inverted ones.
 fn is_empty(slice: &Slice<'_>) -> bool {
     match (slice.start, slice.end) {
         (Bound::Unbounded, _) | (_, Bound::Unbounded) => false,

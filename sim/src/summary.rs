@@ -1,4 +1,4 @@
-//! Requests and answers in a few words, for people who look at a diagram.
+//! One-line summaries of requests and responses, for diagrams.
 
 use std::fmt::Write as _;
 
@@ -10,13 +10,13 @@ use pb::response_op::Response;
 
 use crate::record::{Answer, Ask, Outcome};
 
-/// Keys and values of an answer that are told; the rest is counted.
+/// Maximum number of key-value pairs shown per response. The rest are only counted.
 const SHOWN_MAX: usize = 4;
-/// Bytes of a value that are told.
+/// Maximum number of bytes shown per key or value.
 const VALUE_BYTES_MAX: usize = 12;
 
 impl Ask {
-    /// What is asked for, in a few words.
+    /// A one-line summary of the request.
     #[must_use]
     pub fn sketch(&self) -> String {
         match self {
@@ -34,7 +34,7 @@ impl Ask {
 }
 
 impl Outcome {
-    /// How it ended, in a few words.
+    /// A one-line summary of the outcome.
     #[must_use]
     pub fn sketch(&self) -> String {
         match self {
@@ -49,9 +49,9 @@ impl Outcome {
     }
 }
 
-/// Bytes as text, cut.
+/// Escapes and truncates bytes for display.
 fn text(bytes: &[u8], max: usize) -> String {
-    // Values begin with a word that is theirs alone; what follows only fills them.
+    // A value starts with a unique tag that ends in `;`. The rest is padding.
     let own = bytes.iter().position(|byte| *byte == b';').map_or(bytes.len(), |end| end + 1);
     let cut = own.min(max);
     let dots = if cut < own { "…" } else { "" };

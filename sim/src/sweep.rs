@@ -1,8 +1,10 @@
-//! Every crash point of a short life: boot, first append, a cut, a store commit, a snapshot mark and the release behind it, a defragmentation, a copy.
+//! Tests every crash point of a short scenario: boot, first append, WAL rotation, store commit, snapshot record and WAL
+//! release, defragmentation, and snapshot download.
 //!
-//! One scenario, played once without a crash to count its calls, then once for each call, each side of it and each kind of crash. After the crash the member starts
-//! again and goes on working, and then the power fails in any case: whatever the first crash left undone – a directory that nobody synced any more – shows
-//! at the second. A second point may lie in the start that follows the first: the one that mends what it left.
+//! The scenario first runs without a crash to count its disk and store calls. It then runs once per call, side of the
+//! call and crash kind. After the crash the member restarts and continues, and then always loses power. This second
+//! crash exposes anything that the first left unfinished, such as a directory that was never synced. An optional extra
+//! crash point falls within the recovery from the first crash.
 
 use std::time::Duration;
 
@@ -27,14 +29,14 @@ use crate::record::{Lines, Recorder, Trace};
 use crate::run::{end, on_thread};
 use crate::world::World;
 
-/// Operations before the second crash.
+/// Number of operations before the final power cut.
 const FIRST_ACT: u64 = 45;
-/// When the store is defragmented and then copied: in the middle of the first act.
+/// When the store is defragmented and a snapshot is downloaded: in the middle of the first phase.
 const MOMENT: Duration = Duration::from_millis(60);
-/// Operations after it.
+/// Number of operations after the final power cut.
 const SECOND_ACT: u64 = 6;
 
-/// A short life in which everything happens that touches the disk.
+/// A short run that exercises every kind of disk operation.
 #[must_use]
 pub fn scenario(log_apart: bool) -> Options {
     Options {
@@ -88,25 +90,25 @@ pub fn scenario(log_apart: bool) -> Options {
     }
 }
 
-/// Where a member crashes.
+/// The points at which a member crashes.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Points {
-    /// In its first act.
+    /// A crash in the first phase.
     pub first: Option<CrashPoint>,
-    /// Once more, so many calls after that.
+    /// A second crash, with its calls counted from the first.
     pub again: Option<CrashPoint>,
 }
 
-/// What a scenario came to.
+/// The number of disk and store calls that a scenario made.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Played {
-    /// Calls of its first act.
+    /// Calls in the first phase.
     pub calls: u64,
-    /// Calls of the start that followed the crash, until the member served.
+    /// Calls during the restart after the crash, until the member was serving.
     pub start: u64,
 }
 
-/// The points of a scenario: before and after each call, killed and without power.
+/// Lists a scenario's crash points: a kill and a power cut, before and after each call.
 ///
 /// # Errors
 /// The scenario fails without any crash.
@@ -115,16 +117,16 @@ pub fn points(options: &Options, mutant: Option<Mutant>) -> Result<Vec<CrashPoin
     Ok(CrashPoint::around(1..=calls))
 }
 
-/// Plays a scenario with a crash at each of `points`.
+/// Runs a scenario with a crash at each of the given points.
 ///
 /// # Errors
-/// A promise was broken.
+/// An invariant was violated.
 pub fn play(options: &Options, mutant: Option<Mutant>, points: Points, lines: Lines) -> Result<Played, Violation> {
     let options = options.clone();
     on_thread(options.seed, move || async move { acts(&options, mutant, points, Trace::new(lines)).await })?
 }
 
-/// What the dice of a crash are seeded with, so that each point leaves something else.
+/// Derives the crash RNG seed from the crash point, so that each point leaves a different disk state.
 pub(crate) fn fate(point: Option<CrashPoint>) -> u64 {
     point.map_or(0, |point| match point.at {
         At::Call(call) => call * 2 + u64::from(point.side == Side::After),
@@ -154,7 +156,7 @@ async fn acts(options: &Options, mutant: Option<Mutant>, points: Points, trace: 
     Ok(Played { calls, start })
 }
 
-/// Somebody beside the clients, a little later than they.
+/// Spawns maintenance work on its own node, shortly after the clients start.
 fn after_a_moment(work: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
     spawn_on_node("archivist", (5, 1), async {
         tokio::time::sleep(MOMENT).await;
@@ -162,7 +164,8 @@ fn after_a_moment(work: impl Future<Output = ()> + Send + 'static) -> JoinHandle
     })
 }
 
-/// Lets a client work to its end, and starts the member whenever it is down. Says how many calls the first such start made.
+/// Runs a client to completion and restarts the member whenever it is down. Returns the number of calls made by the
+/// first restart.
 async fn accompany(world: &mut World, client: Client, operations: u64) -> Result<u64, Violation> {
     world.recover().await?;
     let (mut down, mut start) = (None, 0);

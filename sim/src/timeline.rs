@@ -1,27 +1,26 @@
-//! What happened in a run, as a diagram shows it: who lived, led, spoke and was cut off, and what clients asked.
+//! Records the events that a diagram shows: process states, leadership, messages, partitions and client requests.
 //!
-//! Most runs are not filmed. A film is made beside the trace, never enters its hash and draws no dice, so that a run that is repeated to be looked at is the same run.
+//! Most runs have no timeline. It is recorded alongside the trace, is not hashed and uses no randomness, so repeating a
+//! run with a timeline gives the same run.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Where a member's process stands.
+/// A state of a member's process.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Stage {
-    /// It was started, and does not serve yet.
+    /// Started, but not yet serving.
     Starting,
-    /// It serves.
     Serving,
-    /// Nobody is there.
+    /// Not running.
     Down,
-    /// It stands still.
     Paused,
-    /// It goes on.
+    /// Running again after a pause.
     Resumed,
 }
 
 impl Stage {
-    /// Its word on the page.
+    /// The name used in the report page.
     #[must_use]
     pub const fn word(self) -> &'static str {
         match self {
@@ -34,86 +33,82 @@ impl Stage {
     }
 }
 
-/// Something that happened.
+/// An event on the timeline.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum TraceEvent {
-    /// A member's process comes to this stage.
+    /// A member's process enters this stage.
     Stage(Stage),
-    /// A member is in this term, and leads or not.
+    /// A member's term or leadership changed.
     Role {
-        /// The term.
         term: u64,
-        /// Whether it leads.
         leads: bool,
-        /// Its id.
+        /// The member ID.
         id: u64,
     },
-    /// Anything else, in words.
+    /// Any other event, as free text.
     Note(String),
-    /// A message leaves.
+    /// A peer message is sent.
     Sent {
-        /// Which one.
+        /// Identifies the message.
         number: u64,
-        /// From this place.
+        /// Index of the sending member.
         from: usize,
-        /// To that.
+        /// Index of the receiving member.
         to: usize,
-        /// What it says.
+        /// A summary of the message.
         text: String,
     },
-    /// A message comes to its end, maybe not the only one: some come twice.
+    /// A peer message is delivered, held or dropped. A duplicated message ends more than once.
     Ended {
-        /// Which one.
+        /// Identifies the message.
         number: u64,
-        /// How.
+        /// What happened to the message, such as "arrived" or "held".
         fate: &'static str,
     },
-    /// These ways are closed from now on, and no others.
+    /// From now on, exactly these directed links (from, to) are cut.
     Cut(Vec<(usize, usize)>),
-    /// A client asks.
+    /// A client sends a request.
     Asked {
-        /// Which client.
         client: u64,
-        /// The operation's place among all events.
+        /// Event number of the invocation.
         invoked: u64,
-        /// What for.
+        /// A summary of the request.
         text: String,
     },
-    /// It is answered, or gives up.
+    /// A client receives a response or gives up.
     Answered {
-        /// The operation's place among all events.
+        /// Event number of the invocation.
         invoked: u64,
-        /// What it was told.
+        /// A summary of the outcome.
         text: String,
     },
 }
 
-/// When and where something happened.
+/// An event with its time and member.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct TimelineEntry {
-    /// Virtual nanoseconds since the run began.
+    /// Virtual nanoseconds since the start of the run.
     pub nanos: u64,
-    /// The member that it is about, if there are several.
+    /// The member that the event is about, in multi-member runs.
     pub place: Option<usize>,
-    /// What.
     pub scene: TraceEvent,
 }
 
 #[derive(Debug, Default)]
 struct Reel {
     shots: Vec<TimelineEntry>,
-    /// The last role of each place: looked at after every step, kept when it changes.
+    /// Each member's last role. Roles are sampled after every step, and recorded only when they change.
     roles: BTreeMap<usize, (u64, bool, u64)>,
 }
 
-/// A film. Clones share it.
+/// The timeline of a run. Clones share the same timeline.
 #[derive(Clone, Debug, Default)]
 pub struct Timeline {
     reel: Arc<Mutex<Reel>>,
 }
 
 impl Timeline {
-    /// Adds what happened.
+    /// Appends an entry, unless it repeats the member's current role.
     pub fn add(&self, shot: TimelineEntry) {
         let mut reel = self.lock();
         if let (TraceEvent::Role { term, leads, id }, Some(place)) = (&shot.scene, shot.place) {
@@ -125,7 +120,7 @@ impl Timeline {
         reel.shots.push(shot);
     }
 
-    /// Everything so far, in order.
+    /// Returns all entries so far, in order.
     #[must_use]
     pub fn shots(&self) -> Vec<TimelineEntry> {
         self.lock().shots.clone()

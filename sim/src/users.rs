@@ -1,6 +1,6 @@
-//! Who there is while authentication is on: users and roles, as whom each client asks, and who looks after them.
+//! Users, roles and client identities for runs with authentication enabled.
 //!
-//! Drawn from a stream of its own, for runs of a kind of their own, so that all others are what they were.
+//! They are drawn from a separate RNG stream, and only for their own run kind, so seeds of other kinds are unaffected.
 
 use std::sync::Arc;
 
@@ -16,23 +16,23 @@ use crate::clients::restricted::{self, RestrictedClient};
 use crate::clients::start::spawn_on_node;
 use crate::options::pick;
 
-/// Users and roles of a run.
+/// The users and roles of a run.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct UserOptions {
-    /// How many users there are besides root.
+    /// Number of users, excluding root.
     pub users: u64,
-    /// How many roles.
+    /// Number of roles.
     pub roles: u64,
-    /// The mean of milliseconds between two changes of them; zero for none.
+    /// Mean interval between changes to users and roles, in milliseconds. Zero disables changes.
     pub change_millis: u64,
-    /// How many seconds a token lives that nobody uses.
+    /// TTL of an unused token, in seconds.
     pub token_seconds: u64,
-    /// How many clients use leases and watchers as users.
+    /// Number of clients that use leases and watchers as non-root users.
     pub restricted: u64,
 }
 
 impl UserOptions {
-    /// Those of a seed.
+    /// Derives the options from `seed`.
     #[must_use]
     pub fn draw(seed: u64) -> Self {
         let dice = &mut Entropy::seeded(seed ^ 0x7573_6572_7300);
@@ -45,19 +45,20 @@ impl UserOptions {
         }
     }
 
-    /// The name of a user.
     #[must_use]
     pub fn user(number: u64) -> String {
         format!("u{number}")
     }
 
-    /// The name of a role.
     #[must_use]
     pub fn role(number: u64) -> String {
         format!("r{number}")
     }
 
-    /// As whom a client asks. Every third one of the load is root, so that there always is something to read; so is whoever keeps leases of its own, or looks after the store.
+    /// Returns the user that `client` authenticates as.
+    ///
+    /// Every third workload client is root, so that there is always data to read. Lease holders and maintenance clients
+    /// are also root.
     #[must_use]
     pub fn name_of(&self, client: u64) -> String {
         let is_restricted = if client < lease::FIRST { !client.is_multiple_of(3) } else { restricted::FIRST <= client };
@@ -65,7 +66,7 @@ impl UserOptions {
     }
 }
 
-/// Users of a run as clients know them. Clones share the passwords.
+/// The client-side view of a run's users. Clones share the passwords.
 #[derive(Clone, Debug)]
 pub struct Users {
     options: UserOptions,
@@ -73,13 +74,13 @@ pub struct Users {
 }
 
 impl Users {
-    /// Nobody has a password yet.
+    /// No user has a password initially.
     #[must_use]
     pub fn new(options: UserOptions) -> Self {
         Self { options, passwords: Passwords::default() }
     }
 
-    /// As whom this client of the load asks. Who is root has a certificate.
+    /// Returns the identity of a workload client. Root authenticates with a certificate.
     #[must_use]
     pub fn identity_of(&self, client: u64) -> Identity {
         match self.options.name_of(client) {
@@ -88,7 +89,7 @@ impl Users {
         }
     }
 
-    /// Starts the administrator, and those who use leases and watchers as they may.
+    /// Starts the administrator and the restricted clients, which use leases and watchers subject to RBAC.
     #[must_use]
     pub(crate) fn start(&self, context: &Arc<ClientContext>) -> Vec<JoinHandle<()>> {
         let administrator = Administrator::new(&self.options, self.passwords.clone(), context);

@@ -1,7 +1,8 @@
-//! One member on a machine that fails, clients beside it, and someone who starts the member again.
+//! Supervises one member on a simulated machine: starts it, observes how it exits and restarts it.
 //!
-//! Two phases. First the options' troubles come and go while clients work. Then everything is healed, the load goes on, and from a stated moment on
-//! every operation has to be answered: that is progress. At the end the member stops in order, so that nothing is left above the store.
+//! A run has two phases. In the first, the configured faults are injected while clients work. In the second, all faults
+//! are healed and the workload continues; after a fixed point every operation must get a response (the progress
+//! invariant). Finally the member shuts down gracefully, so that all applied state is committed to the store.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -34,36 +35,34 @@ use crate::options::{MemberOptions, Options, chance, dice_of};
 use crate::orders::{Order, Standing};
 use crate::timeline::{Stage, TraceEvent};
 
-/// The data directory.
 pub const DATA_DIR: &str = "/data";
-/// The file that the store's tables belong to.
+/// The file that backs the store's tables.
 pub const STORE_FILE: &str = "/data/member/lmdb/data.mdb";
-/// Where the log is if it lies apart.
+/// The WAL directory when it is outside the data directory.
 const LOG_APART: &str = "/log/wal";
-/// Where members serve.
 const CLIENT_PORT: u16 = 2379;
-/// The least time to live of a lease, in seconds: 15 heartbeats, rounded up.
+/// Minimum lease TTL in seconds: 15 heartbeat intervals, rounded up.
 pub const LEASE_TTL_MIN: i64 = 2;
-/// How often a long lease is remembered, in milliseconds: often enough for a run of a minute.
+/// Lease checkpoint interval in milliseconds. Short enough for checkpoints to occur in a one-minute run.
 pub const CHECKPOINT_MILLIS: u64 = 3_000;
-/// In a thousand members that were removed, how many are started again.
+/// Probability, per mille, that a removed member is restarted.
 const AGAIN: u64 = 300;
-/// How long a member may take from its start to its first served request when nothing is wrong.
+/// Maximum time from start until a member serves requests, in the absence of faults.
 const READY_PATIENCE: Duration = Duration::from_secs(20);
 
-/// Where the member at this place serves; one that is alone is at the first.
+/// Returns the client address of the member with this index. A single member has index 0.
 #[must_use]
 pub fn address(place: usize) -> SocketAddr {
     SocketAddr::new(ip(place), CLIENT_PORT)
 }
 
-/// The configuration, read as the binary reads it.
+/// Builds the configuration of a single member, using the binary's flag parser.
 #[must_use]
 pub fn configure(options: &MemberOptions) -> Config {
     configure_as(options, &["--name=sim".to_owned()])
 }
 
-/// The same for a member that these words describe.
+/// Builds the configuration of the member that the `who` flags identify.
 pub(crate) fn configure_as(options: &MemberOptions, who: &[String]) -> Config {
     let mut words: Vec<String> = [
         format!("--data-dir={DATA_DIR}"),
@@ -74,7 +73,7 @@ pub(crate) fn configure_as(options: &MemberOptions, who: &[String]) -> Config {
         format!("--backend-batch-interval={}ms", options.batch.millis),
         format!("--backend-batch-limit={}", options.batch.operations),
         format!("--election-timeout={}", options.election_millis),
-        // The least that there is: what it is for takes time that only costs here.
+        // The minimum cost. Slow hashing would only waste time in the simulator.
         "--bcrypt-cost=4".to_owned(),
     ]
     .into();
@@ -99,7 +98,10 @@ pub(crate) fn configure_as(options: &MemberOptions, who: &[String]) -> Config {
     }
 }
 
-/// The same, with what the options say and no flag sets. The clock of the member at `place` may go wrong: its heartbeats, and with them all its patience, are shorter or longer than others'.
+/// Applies the options that have no corresponding flag.
+///
+/// The member's clock may drift, which makes its heartbeat interval, and every timeout derived from it, shorter or
+/// longer than those of other members.
 pub(crate) fn limited(mut config: Config, options: &Options, place: usize) -> Config {
     let load = &options.watch;
     config.watch.limits = load.limits;
@@ -118,7 +120,7 @@ pub(crate) fn limited(mut config: Config, options: &Options, place: usize) -> Co
     config
 }
 
-/// Whoever does not start on a log that has rotted says that it is the log.
+/// A member that fails to start on a corrupt WAL must name the WAL in its error.
 fn judge_refusal(error: &BootError) -> Option<Violation> {
     let text = error.to_string();
     let names_log = matches!(error, BootError::Malformed(_)) || text.contains(".wal") || text.contains("/wal");
@@ -131,7 +133,7 @@ fn founded_again() -> Violation {
     Violation::new(Promise::Recovery, what)
 }
 
-/// The member and whoever looks after it.
+/// A member, its machine and the supervisor state that manages it.
 pub struct World {
     pub(crate) machine: Machine,
     pub(crate) config: Config,
@@ -142,30 +144,30 @@ pub struct World {
     talk: Talk,
     state: State,
     pub(crate) standing: Standing,
-    /// What happens to leases, and to the member as far as that matters to them.
+    /// Records lease operations and the member's state changes that affect leases.
     pub leases: LeaseRecorder,
-    /// The first violation that was seen while the run went on.
+    /// The first violation observed during the run.
     violation: Option<Violation>,
 }
 
-/// What is said to whoever looks after the member.
+/// The supervisor's input channels.
 struct Talk {
-    /// By the member.
+    /// Events from the member process.
     news: mpsc::UnboundedReceiver<News>,
     tell: mpsc::UnboundedSender<News>,
-    /// By an operator.
+    /// Commands from the operator.
     orders: mpsc::UnboundedReceiver<Order>,
     operator: mpsc::UnboundedSender<Order>,
 }
 
-/// What ended a wait.
+/// The reason that the supervisor woke up.
 enum Woken {
     Crashed,
     News(News),
     Order(Order),
 }
 
-/// Where the member stands.
+/// Lifecycle state of the member process.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum State {
     Down,
@@ -174,13 +176,13 @@ enum State {
 }
 
 impl World {
-    /// A world whose member was never started.
+    /// Creates a single-member world. The member is not started.
     #[must_use]
     pub fn new(options: &Options, machine: Machine, mutant: Option<Mutant>) -> Self {
         Self::seated(options, machine, mutant, None)
     }
 
-    /// The same for a member of a cluster.
+    /// Creates the world of a cluster member, or of a single member if `seat` is `None`.
     #[must_use]
     pub fn seated(options: &Options, machine: Machine, mutant: Option<Mutant>, seat: Option<NodeConfig>) -> Self {
         let (tell, news) = mpsc::unbounded_channel();
@@ -207,36 +209,35 @@ impl World {
         }
     }
 
-    /// The first violation that was seen.
+    /// Reports the first violation observed so far.
     ///
     /// # Errors
-    /// There is one.
+    /// Returns the violation, if there is one.
     pub fn check(&self) -> Result<(), Violation> {
-        // What members agree on comes first: the rest may follow from it.
+        // Consensus violations take precedence, since they may cause the others.
         let agreed = self.given.seat.as_ref().map_or(Ok(()), NodeConfig::check);
         agreed.and_then(|()| self.violation.clone().map_or(Ok(()), Err))
     }
 
-    /// The ways to the member.
+    /// The endpoints through which clients reach the member.
     #[must_use]
     pub const fn ways(&self) -> &Endpoints {
         &self.given.ways
     }
 
-    /// How full everything has been.
+    /// High-water marks of the member's bounded resources.
     #[must_use]
     pub fn fullest(&self) -> Fullest {
         let rows_at_once = self.machine.look().counts.rows_at_once;
         Fullest { rows_at_once, ..self.given.gauges.fullest() }
     }
 
-    /// What is under the member.
     #[must_use]
     pub const fn machine(&self) -> &Machine {
         &self.machine
     }
 
-    /// Whether it leads, as a member that is alone always does.
+    /// Whether the member is the leader. Always true for a single member.
     #[must_use]
     pub fn leads(&self) -> bool {
         self.given.seat.as_ref().is_none_or(|seat| seat.ledger.leads(seat.place))
@@ -246,48 +247,46 @@ impl World {
         self.machine.look().trace.show(|| TraceEvent::Stage(stage));
     }
 
-    /// Whether the member serves, and goes on with it.
+    /// Whether the member is serving and not shutting down.
     #[must_use]
     pub fn is_serving(&self) -> bool {
         self.state == State::Serving && !self.machine.is_ending()
     }
 
-    /// The way of orders.
+    /// Returns a sender for operator commands.
     pub(crate) fn operator(&self) -> mpsc::UnboundedSender<Order> {
         self.talk.operator.clone()
     }
 
-    /// Where its log is.
     #[must_use]
     pub fn log_dir(&self) -> &Path {
         &self.config.data.places.wal_dir
     }
 
-    /// What was seen of all members, if there are several.
+    /// The cluster-wide consensus record, or `None` for a single member.
     #[must_use]
     pub fn ledger(&self) -> Option<&Ledger> {
         self.given.seat.as_ref().map(|seat| &seat.ledger)
     }
 
-    /// Its place in a cluster.
+    /// The member's index in the cluster, or `None` for a single member.
     #[must_use]
     pub fn place(&self) -> Option<usize> {
         self.given.seat.as_ref().map(|seat| seat.place)
     }
 
-    /// Whether it shall run.
     #[must_use]
     pub fn is_wanted(&self) -> bool {
         self.standing != Standing::Idle
     }
 
-    /// Whether it was started and did not end.
+    /// Whether the member was started and has not exited.
     #[must_use]
     pub fn is_up(&self) -> bool {
         self.state != State::Down
     }
 
-    /// Stops the clockwork of the member's process, not the clock.
+    /// Suspends the member's process. Time continues to pass.
     pub fn pause(&self) {
         self.machine.look().trace.line(|| "pause".to_owned());
         self.film(Stage::Paused);
@@ -297,7 +296,7 @@ impl World {
         }
     }
 
-    /// Lets it go on.
+    /// Resumes a paused member.
     pub fn resume(&self) {
         self.machine.look().trace.line(|| "resume".to_owned());
         self.film(Stage::Resumed);
@@ -310,7 +309,7 @@ impl World {
     /// Starts the member.
     pub fn start(&mut self) {
         assert!(self.state == State::Down, "one life at a time");
-        // Whatever an earlier life had to say is old.
+        // Discard stale events from the previous incarnation.
         while self.talk.news.try_recv().is_ok() {}
         Handle::current().restart(self.node.id());
         self.node = Handle::current().get_node(self.node.id()).expect("the node was made");
@@ -330,7 +329,7 @@ impl World {
         self.state = State::Starting;
     }
 
-    /// What the wall clock shows at a start: it may have been set, in either direction.
+    /// The wall clock time at startup. The clock may have jumped in either direction.
     fn wall_millis(&mut self) -> u64 {
         match self.options.cluster.clocks.jump_millis {
             0 => wall_millis(),
@@ -357,7 +356,7 @@ impl World {
         crate::mutants::infect(start, self.given.mutant)
     }
 
-    /// Waits for the member to change its state, at most so long, and takes note. Crashes count.
+    /// Waits up to `patience` for a crash, a member event or an operator command, and handles it.
     pub async fn watch(&mut self, patience: Duration) {
         let waited = tokio::time::timeout(patience, async {
             tokio::select! {
@@ -375,7 +374,7 @@ impl World {
         }
     }
 
-    /// The member is gone, and what is on its disk must fit together.
+    /// Marks the member as down, reverts injected corruption and checks that its on-disk state is consistent.
     pub(crate) fn on_crashed(&mut self) {
         self.on_down();
         self.machine.look().mend();
@@ -384,7 +383,7 @@ impl World {
 
     fn on_news(&mut self, news: News) {
         if self.state == State::Down {
-            // Said before a crash, heard after it.
+            // The event was sent before a crash and received after it.
             return;
         }
         self.machine.look().trace.line(|| format!("news: {news:?}"));
@@ -399,7 +398,7 @@ impl World {
                 return;
             }
             News::Stopped => None,
-            // The store tells of it before anybody looks at the log, so also where that has rotted.
+            // The store reports the removal before the WAL is read, so this also happens with a corrupt WAL.
             News::Removed
             | News::Refused(BootError::Refused(StartRefusal::Removed))
             | News::Rotten(BootError::Refused(StartRefusal::Removed)) => self.on_removed(),
@@ -424,13 +423,13 @@ impl World {
         };
         self.on_down();
         self.machine.end_process();
-        // What is left of the member's tasks goes with it.
+        // Kill the member's remaining tasks.
         Handle::current().kill(self.node.id());
         self.violation = self.violation.take().or(violation);
         self.after_crash();
     }
 
-    /// Nobody is there any more.
+    /// Records that the process has exited and disconnects it.
     fn on_down(&mut self) {
         self.state = State::Down;
         self.film(Stage::Down);
@@ -441,7 +440,8 @@ impl World {
         }
     }
 
-    /// It says that it was removed, for good. Some are started again, and must say so again.
+    /// Handles a member that exited because it was permanently removed. Some such members are restarted, and must
+    /// report the removal again.
     fn on_removed(&mut self) -> Option<Violation> {
         let Some(seat) = self.given.seat.as_ref() else {
             let what = "a member that is alone ends as one that was removed".to_owned();
@@ -457,8 +457,8 @@ impl World {
         None
     }
 
-    /// A member may end with a fault of the disk, if the disk failed in its life. A full disk is no failure; it may only
-    /// prevent the creation of a new member's WAL.
+    /// A member may exit with a disk fault only if the disk failed during this incarnation. A full disk does not count
+    /// as a failure; it may only prevent the creation of a new member's WAL.
     fn judge_fault(&self, fault: &Fault) -> Option<Violation> {
         if fault.is_no_room()
             && self.state == State::Starting
@@ -474,13 +474,13 @@ impl World {
         Some(Violation::new(promise, format!("the member ended: {fault}")))
     }
 
-    /// Nothing runs: what is on the disk must fit together.
+    /// Checks that the on-disk state is consistent while the member is down.
     fn after_crash(&mut self) {
         let covers = crate::check::replay::covers(&self.machine, self.log_dir());
         self.violation = self.violation.take().or_else(|| covers.err());
     }
 
-    /// Everything is healed: brings the member up. Says whether it serves in time.
+    /// Brings the member up after all faults are healed. Fails if it is not serving within the timeout.
     pub async fn recover(&mut self) -> Result<(), Violation> {
         let begin = madsim::time::Instant::now();
         while !self.is_serving() && self.is_wanted() {
@@ -496,7 +496,7 @@ impl World {
         Ok(())
     }
 
-    /// Stops the member in order and waits for its end.
+    /// Shuts the member down gracefully and waits for it to exit.
     pub async fn stop(&mut self) -> Result<(), Violation> {
         self.machine.crash(Crash::Stop);
         for _ in 0..60 {
@@ -508,7 +508,7 @@ impl World {
         Err(Violation::new(Promise::Progress, "the member does not stop".to_owned()))
     }
 
-    /// Crashes the member now, if there is one.
+    /// Crashes the member immediately, if it is running.
     pub async fn crash(&mut self, crash: Crash) {
         self.machine.crash(crash);
         self.watch(Duration::ZERO).await;

@@ -1,4 +1,4 @@
-//! A few runs of clusters, and the proof that a seed is a run there, too.
+//! Runs a few cluster simulations: fresh seeds, regression seeds and corruption detection.
 #![cfg(madsim)]
 
 use detcd_sim::cluster::rotten_rows::{self, Check};
@@ -6,14 +6,21 @@ use detcd_sim::options::{Kind, Options};
 use detcd_sim::record::Lines;
 use detcd_sim::run::run;
 
-/// Once ended as violations: a client that found nobody but a learner took its refusal for an answer; a member that had been
-/// away put elections off, since there were no pre-votes, for longer than requests may wait; a sweep of three rows at a time
-/// took longer than its client waited, at the pace that it was set to; a sole member applied in one turn what its impatient
-/// clients had sent one after the other while its disk was slow; a member with an old log and a short election timeout kept
-/// the only one that could win from campaigning; a machine was lost while others had not applied the removal before it, which
-/// was one loss too many; one of which only the ledger tells; a leader that handed over to an absent member refused to revoke a lease, and asked again seconds later; a new leader
-/// could commit nothing until the other voter had taken over a store, and leases ended later by that time; a member that had been removed said so, which is lawful, where its log
-/// had rotted besides.
+/// Regression seeds. They once reported violations in these cases:
+///
+/// - A client that could reach only a learner treated its rejection as a response.
+/// - Without pre-vote, a rejoining member delayed elections for longer than requests may wait.
+/// - A compaction of three rows per batch, at its configured pace, outlasted the client's timeout.
+/// - A single member applied in one batch all the requests that clients with short timeouts had sent while its disk was
+///   slow.
+/// - A member with a stale log and a short election timeout kept the only electable member from campaigning.
+/// - A machine was lost before the other members had applied the preceding removal, which was one failure too many.
+/// - A similar loss, visible only in the ledger.
+/// - A leader that was transferring leadership to an absent member rejected a lease revocation and retried seconds
+///   later.
+/// - A new leader could not commit until the other voter had installed a snapshot, which delayed lease expiry by that
+///   time.
+/// - A removed member correctly reported its removal while its WAL was also corrupt.
 #[test]
 fn clusters_that_once_failed_keep_every_promise() {
     for seed in [5_061, 1_795_318_447, 26, 100_160, 102_231, 103_059, 108_608, 110_903, 129_465, 1_796_037_105] {
@@ -31,7 +38,7 @@ fn clusters_keep_every_promise() {
     }
 }
 
-/// With seed 3 a sound member is late with its compaction. `SEEDS=500` makes a campaign of it.
+/// With seed 3, a healthy member is late with its compaction. Set `SEEDS=500` for a longer campaign.
 #[test]
 fn a_member_with_a_rotten_row_is_named_and_nobody_else() {
     let seeds = std::env::var("SEEDS").map_or(12, |seeds| seeds.parse().expect("SEEDS is a number"));

@@ -1,4 +1,4 @@
-//! A leader that is told to end, or that is removed, makes room: nobody has to notice first that it is silent.
+//! Checks that a leader that is stopped or removed transfers leadership, so that no election timeout has to expire.
 #![cfg(madsim)]
 
 use std::time::Duration;
@@ -21,7 +21,8 @@ fn writes_go_on_when_the_leader_is_told_to_end() {
     writes_go_on(Departure::Stopped);
 }
 
-/// Once the others did not listen any more to a leader whose removal they had applied before it had, and its last word, by which another one leads at once, was lost.
+/// Regression test: members that applied the leader's removal before the leader did then ignored its messages. That
+/// dropped its final message, which makes another member take over immediately.
 #[test]
 fn writes_go_on_when_the_leader_is_removed_by_another_member() {
     writes_go_on(Departure::Removed);

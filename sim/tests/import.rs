@@ -1,4 +1,4 @@
-//! Every crash point of an import, one after the other.
+//! Crashes an import of an etcd data directory at every crash point in turn.
 #![cfg(madsim)]
 
 use std::path::Path;
@@ -6,9 +6,9 @@ use std::path::Path;
 use detcd_sim::import::{Files, play};
 use detcd_sim::machine::CrashPoint;
 
-/// An import has looks, writes, syncs and renames; one that shrank shows here.
+/// An import makes reads, writes, syncs and renames. This lower bound detects a sweep that has lost coverage.
 const POINTS_LEAST: usize = 120;
-/// What a power cut leaves is drawn: each point is played with so many draws.
+/// The data that survives a power cut is random, so each crash point runs with this many seeds.
 const DRAWS: u64 = 3;
 
 fn files(case: &str) -> Files {

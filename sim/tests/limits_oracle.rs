@@ -1,4 +1,5 @@
-//! The oracles of the quota, of bounds and of cut responses accept a lawful story and refuse it once one thing in it is wrong.
+//! Checks that the quota, bounds and watch fragmentation oracles accept a valid history and reject one with a single
+//! defect.
 #![cfg(madsim)]
 
 use bytes::Bytes;
@@ -18,7 +19,7 @@ use detcd_sim::sweep::scenario;
 
 const QUOTA: u64 = 1_000;
 
-/// A put that counts for 260 bytes.
+/// A put that costs 260 bytes of quota.
 fn put() -> Ask {
     Ask::Put(pb::PutRequest { key: Bytes::from_static(b"k"), value: Bytes::from_static(b"123"), ..Default::default() })
 }
@@ -32,7 +33,7 @@ fn no_space() -> Outcome {
     Outcome::Uncertain(NO_SPACE.to_owned())
 }
 
-/// Stores of these sizes, each measured before its operation, which follow one another.
+/// Builds a history of sequential operations. Each is given with the store size measured before it.
 fn story(told: Vec<(u64, Ask, Outcome)>) -> History {
     let mut history = History::default();
     for ((bytes, ask, outcome), place) in told.into_iter().zip(0..) {
@@ -125,7 +126,8 @@ fn each_bound_is_seen() {
     }
 }
 
-/// What the oracle says of a watcher that got one revision in these pieces, cut at `limit`.
+/// Runs the fragmentation oracle on a watcher that received one revision in fragments with these event counts, given a
+/// size limit of `limit` bytes.
 fn cut(fragment: bool, pieces: &[usize], limit: usize) -> Option<Promise> {
     let request = pb::WatchCreateRequest { fragment, ..pb::WatchCreateRequest::default() };
     let mut watched = Watched::new(0, request, &pb::WatchResponse::default());
@@ -143,7 +145,7 @@ fn cut(fragment: bool, pieces: &[usize], limit: usize) -> Option<Promise> {
 
 #[test]
 fn responses_are_cut_where_they_must_be() {
-    // An event takes 102 bytes, the mark that more follows two.
+    // An event takes 102 bytes and the fragment flag takes 2.
     assert_eq!(cut(true, &[2, 1], 207), None);
     assert_eq!(cut(true, &[2, 1], 206), Some(Promise::Watch), "two reach the limit");
     assert_eq!(cut(true, &[1, 1, 1], 206), None);

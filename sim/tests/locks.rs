@@ -1,4 +1,4 @@
-//! Runs with clients that take locks, and the oracle that judges them.
+//! Tests runs with lock clients, and the lock oracle.
 #![cfg(madsim)]
 
 use std::collections::BTreeSet;
@@ -24,7 +24,7 @@ fn locks_go_from_holder_to_holder() {
     }
 }
 
-/// A write at `revision` by a holder since `proof`.
+/// A write at `revision`, guarded by a lock key that was created at `proof`.
 fn write(revision: i64, proof: i64) -> Operation {
     let key = [locks::LOCK, b"/1"].concat().into();
     let compare = pb::Compare { key, target_union: Some(TargetUnion::CreateRevision(proof)), ..Default::default() };

@@ -1,4 +1,4 @@
-//! Each oracle accepts a small lawful story and refuses it once one thing in it is wrong.
+//! Checks that each oracle accepts a small valid history and rejects one with a single defect.
 #![cfg(madsim)]
 
 use std::collections::BTreeMap;
@@ -20,12 +20,12 @@ use detcd_sim::record::{Answer, Ask, History, Operation, Outcome, Watched, Watch
 
 type Table = BTreeMap<Bytes, Bytes>;
 
-/// A store in which `a` is written at 2, written again at 3 and deleted at 4.
+/// A store in which `a` is written at revisions 2 and 3, and deleted at 4.
 fn table() -> Table {
     table_under(LeaseId(0), LeaseId(0))
 }
 
-/// The same, with the leases that the two versions hang on.
+/// Like `table`, with the two versions attached to these leases.
 fn table_under(first: LeaseId, second: LeaseId) -> Table {
     let mut table = Table::new();
     for (main, version, value, lease) in [(2, 1, "x", first), (3, 2, "y", second)] {
@@ -82,7 +82,7 @@ fn delete(revision: i64) -> (Ask, Outcome) {
     (Ask::Delete(request), Outcome::Answered(Answer::Delete(response)))
 }
 
-/// One operation after the other, as they were told.
+/// Builds a history of sequential, non-overlapping operations.
 fn story(told: Vec<(Ask, Outcome)>) -> History {
     let mut history = History::default();
     for ((ask, outcome), place) in told.into_iter().zip(0..) {
@@ -192,11 +192,11 @@ fn a_write_that_nobody_asked_for_breaks_the_order() {
     let mut told = lawful();
     told.remove(2);
     assert_eq!(broken(told.clone(), &table()), Some(Promise::Linear));
-    // Unless somebody did who never learned of it.
+    // A request with an unknown outcome can account for the write.
     let (ask, _) = put("y", 3);
     told.insert(0, (ask.clone(), Outcome::Uncertain("given up".to_owned())));
     assert_eq!(broken(told.clone(), &table()), None);
-    // One that began after the revision was told cannot be it.
+    // It cannot if it was invoked after a client had already observed the revision.
     told.remove(0);
     told.push((ask, Outcome::Uncertain("given up".to_owned())));
     assert_eq!(broken(told, &table()), Some(Promise::Linear));
@@ -208,7 +208,7 @@ fn a_write_that_goes_back_in_time_breaks_the_order() {
     assert_eq!(broken(told, &table()), Some(Promise::Linear));
 }
 
-/// A request that no store carries out, and what it is turned away with.
+/// Returns a request that the server must reject, and the expected error message.
 fn unlawful() -> (Ask, &'static str) {
     let (Ask::Put(put), _) = put("z", 0) else { unreachable!() };
     let request = pb::request_op::Request::RequestPut(put);
@@ -235,7 +235,7 @@ fn an_unlawful_request_that_passes_breaks_the_order() {
         told.push((kept.clone(), refused(&format!("etcdserver: {text}"))));
         assert_eq!(broken(told, &table()), expected, "{text}");
     }
-    // Carried out: the second of two puts is what shows.
+    // If the txn is executed anyway, the second of the two puts is the visible one.
     let put = pb::response_op::Response::ResponsePut(pb::PutResponse { header: header(5), prev_kv: None });
     let responses = vec![pb::ResponseOp { response: Some(put) }; 2];
     let response = pb::TxnResponse { header: header(5), succeeded: true, responses };
@@ -265,7 +265,8 @@ fn a_request_that_is_too_large_is_turned_away() {
     assert_eq!(judge(1_500_000), Some(Promise::Linear));
 }
 
-/// The lawful story at one operation a second, the last of them of `seconds`, with compactions by age at these revisions.
+/// Builds a history with one operation per second, except that the last is sent at `seconds`. Periodic compactions with
+/// a 10 s retention happened at the revisions in `logged`.
 fn aged(logged: &[i64], told: Vec<(Ask, Outcome)>, seconds: u64) -> (History, Compactions) {
     let mut history = story(told);
     let last = history.operations.len() - 1;
@@ -306,7 +307,7 @@ fn what_is_young_must_not_be_compacted_by_age() {
         let rows = Rows::read(&table()).expect("the table is sound");
         linear::check(&history, &rows, &compactions, 1).map_err(|violation| violation.promise)
     };
-    // Revision 3 was written at the third second, so it is old at the thirteenth.
+    // Revision 3 was written at 2 s, so it leaves the retention window at 12 s.
     assert_eq!(judge(&[3], 12), Ok(()));
     assert_eq!(judge(&[3], 11), Err(Promise::Linear), "revision 3 is younger than the retention");
     assert_eq!(judge(&[], 60), Err(Promise::Linear), "there was no compaction");
@@ -366,7 +367,8 @@ fn a_watcher_that_keeps_up_is_told_soon() {
     }
     let mut options = Options::draw(Kind::Engine, 1);
     (options.watch.pauses, options.watch.has_prompt) = (0, false);
-    // Told of 2, 3 and 4 so long after somebody else: they were heard of at 100, 500 and 900 ms.
+    // The watcher receives revisions 2, 3 and 4 with the given delays after other clients first observed them, at 100,
+    // 500 and 900 ms.
     let judge_under = |options: &Options, late: [u64; 3], calm: &QuietPeriod| {
         let mut watched = Watched::new(0, pb::WatchCreateRequest::default(), &pb::WatchResponse::default());
         for (revision, late) in (2..).zip(late) {
@@ -400,7 +402,7 @@ fn pieces_that_come_one_by_one_excuse_each_other() {
     for operation in &mut history.operations {
         operation.sent = millis(operation.invoked * 100);
     }
-    // Revision 3 was heard of at 500 ms, and comes in a hundred pieces, the last one so late.
+    // Revision 3 is first observed at 500 ms and arrives in 100 fragments, the last at `last` ms.
     let judge = |kind: Kind, last: u64| {
         let mut watched = Watched::new(0, pb::WatchCreateRequest::default(), &pb::WatchResponse::default());
         for time in (500..599).chain([last]) {

@@ -1,4 +1,5 @@
-//! Failures that people can read: a filmed run is the same run, its page is whole and bounded, and what is shrunk can be repeated.
+//! Tests failure reports: recording a timeline does not change a run, the HTML page is well formed and bounded in size,
+//! and shrunk runs are reproducible.
 #![cfg(madsim)]
 #![allow(clippy::unwrap_used)]
 
@@ -49,7 +50,8 @@ impl Filmed {
         })
     }
 
-    /// As if an oracle had named the operation in the middle.
+    /// Injects a violation that points at the middle operation, as an oracle would. Returns that operation's invocation
+    /// event.
     fn break_in_the_middle(&mut self, what: &str) -> u64 {
         let invoked = self.history.operations[self.history.operations.len() / 2].invoked;
         self.verdict.violation = Some(Violation::new(Promise::Linear, what.to_owned()).by(invoked).about(2));
@@ -66,7 +68,7 @@ fn a_filmed_run_is_the_same_run() {
     }
 }
 
-/// Every tag is closed by its own; returns the text of the data.
+/// Asserts that all tags are balanced, and returns the embedded JSON data.
 fn check_page(page: &str) -> &str {
     const EMPTY: [&str; 2] = ["meta", "br"];
     let mut open: Vec<&str> = Vec::new();
@@ -96,7 +98,7 @@ fn check_page(page: &str) -> &str {
     data
 }
 
-/// Reads one value of JSON; returns what is behind it.
+/// Skips one JSON value and returns the remaining text.
 fn skip_json(text: &str) -> &str {
     let list = |mut rest: &'_ str, close: char| -> usize {
         let begin = rest.len();
@@ -143,7 +145,7 @@ fn a_page_is_whole_and_tells_what_broke() {
         let invoked = filmed.break_in_the_middle("it </script> <b>broke & that's it");
         let page = filmed.page();
         if let Some(directory) = std::env::var_os("BROKEN_PAGES") {
-            // For a browser (report-check.sh).
+            // report-check.sh loads these pages in a browser.
             let path = Path::new(&directory).join(format!("{}.html", kind.word()));
             std::fs::create_dir_all(&directory).and_then(|()| std::fs::write(path, &page)).expect("it can be written");
         }
@@ -168,7 +170,8 @@ fn a_page_is_whole_and_tells_what_broke() {
     }
 }
 
-/// What a page would fetch from elsewhere: addresses, but for the names of namespaces, and whatever takes one. The data may hold any: they are texts.
+/// Returns excerpts of everything in the page that could load an external resource: URLs other than XML namespace
+/// names, and constructs that take a URL. The embedded JSON data is inert, so it may contain URLs.
 fn fetched(page: &str) -> Vec<String> {
     const TAKERS: [&str; 19] = [
         "src=",
@@ -325,7 +328,7 @@ fn words_take_something_away_and_are_written_as_they_are_read() {
 
 #[test]
 fn shrinking_keeps_what_the_promise_needs() {
-    // Breaks by a power cut under two clients, after eleven seconds, if anybody puts values of some length.
+    // A fake failure that needs crashes, at least two clients and more than eleven seconds of faults.
     let breaks = |options: &Options| {
         options.faults.crash_millis > 0 && options.load.clients >= 2 && options.trouble_seconds > 11
     };
@@ -340,7 +343,7 @@ fn shrinking_keeps_what_the_promise_needs() {
     let mut runs = 0;
     let shrunk = shrink_by(&broken, &mut |options| {
         runs += 1;
-        // What breaks without crashes is something else.
+        // Runs without those conditions violate a different invariant.
         let promise = if breaks(options) { Promise::Linear } else { Promise::Watch };
         Verdict { seed, violation: Some(violation(promise)), hash: 0, operations: 0, seconds: 1 }
     });
@@ -355,7 +358,7 @@ fn shrinking_keeps_what_the_promise_needs() {
     );
     assert!(options.trouble_seconds <= 14, "{}", shrunk.broken.overrides);
     assert_eq!((options.watch.clients, options.load.holders, options.faults.pause_millis), (0, 0, 0));
-    // The line that is printed is the run.
+    // The printed overrides reproduce the shrunk run.
     assert_eq!(Overrides::parse(&shrunk.broken.overrides.to_string()).unwrap().of(Kind::Cluster, seed), options);
 }
 

@@ -1,4 +1,4 @@
-//! A few runs of each kind, and the proof that a seed is a run.
+//! Runs a few simulations of each kind and checks that a seed determines its run.
 #![cfg(madsim)]
 
 use detcd_sim::options::{Kind, Options};
@@ -16,8 +16,12 @@ fn runs_of_each_kind_keep_every_promise() {
     }
 }
 
-/// Each of these once ended as a violation; what it was about, in the order of the seeds: the size of a store that went by an older measure when an alarm was raised, a disk
-/// that stayed full beyond the end of a pause, a committer whose last words nobody read, and commits that waited until a hundred log files were removed.
+/// Regression seeds. In seed order, they once reported violations in these cases:
+///
+/// - The store size was a stale measurement when an alarm was raised.
+/// - The disk stayed full beyond the end of a pause.
+/// - The committer's final message was never read.
+/// - Commits blocked until a hundred WAL files had been removed.
 #[test]
 fn runs_that_once_failed_keep_every_promise() {
     for seed in [500_513, 500_713, 501_808, 1_032] {
@@ -26,7 +30,7 @@ fn runs_that_once_failed_keep_every_promise() {
     }
 }
 
-/// Without what was added to runs since.
+/// The overrides disable features that were added to the simulator after this seed was found.
 #[test]
 fn a_lease_waits_for_its_renewal_under_a_slow_disk() {
     let less = Overrides::parse("rot,retention,crowd,unlawful").expect("these words are known");
@@ -34,26 +38,27 @@ fn a_lease_waits_for_its_renewal_under_a_slow_disk() {
     assert_eq!(verdict.violation, None);
 }
 
-/// What runs were before some clients took locks.
+/// Restores runs to their form before lock clients were added.
 fn without_locks() -> Overrides {
     Overrides::parse("locks").expect("the word is known")
 }
 
-/// A lease ended while the members were being stopped: the leader, alone by then, could not revoke it.
+/// A lease expired while the members were shutting down. The leader had lost quorum by then and could not revoke it.
 #[test]
 fn nobody_ends_a_lease_in_a_cluster_that_stops() {
     let verdict = run(&without_locks().of(Kind::Services, 1_797_920_737), None, Lines::Forget);
     assert_eq!(verdict.violation, None);
 }
 
-/// A commit that began on a slow disk a moment before everything was healed, on a store that had just been full, took longer than clients were given.
+/// A commit started on a slow disk just before the faults were healed, on a store that had recently been full. It took
+/// longer than clients were allowed to wait.
 #[test]
 fn a_slow_commit_may_outlast_the_trouble() {
     let verdict = run(&Options::draw(Kind::Server, 460_266), None, Lines::Forget);
     assert_eq!(verdict.violation, None);
 }
 
-/// Each of these once ended while its watchers still read, a message a millisecond, what they were behind.
+/// Each of these runs once ended while its watchers were still reading their backlog, at one message per millisecond.
 #[test]
 fn watchers_of_whole_servers_get_the_time_that_they_need() {
     for (kind, seed) in [

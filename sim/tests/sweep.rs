@@ -1,4 +1,5 @@
-//! Every crash point of a short life, one after the other; of the starts that mend what crashes left; and of what happens between members.
+//! Crashes a member at every crash point in turn: during a short run, during crash recovery, and during snapshot
+//! transfers and membership changes.
 #![cfg(madsim)]
 
 use std::fmt::Debug;
@@ -11,17 +12,18 @@ use detcd_sim::machine::{At, Crash, CrashPoint, Side};
 use detcd_sim::record::Lines;
 use detcd_sim::sweep::{Played, Points, play, points, scenario};
 
-/// Enough that boot, append, cut, commit, mark and release are among them; a scenario that shrank shows here.
+/// Enough crash points to cover boot, WAL append, segment cut, commit, snapshot record and segment release. Detects a
+/// scenario that has lost coverage.
 const POINTS_LEAST: usize = 1_000;
-/// Of so many power cuts the start that follows one is swept.
+/// The restart after one in this many power cuts is swept as well.
 const CUTS_PER_START: usize = 17;
-/// Points of such starts.
+/// Minimum total number of crash points in those restarts.
 const STARTS_LEAST: usize = 5_000;
 
-/// Calls of one machine between members.
+/// Minimum number of calls that the crashed machine makes in the cluster scenario.
 const CALLS_LEAST: usize = 60;
 
-/// Plays all points, two at a time.
+/// Runs all crash points on two threads.
 fn sweep<P: Copy + Debug + Send + Sync, T>(points: &[P], play: impl Fn(P) -> Result<T, Violation> + Sync) {
     let failed: Mutex<Vec<(P, String)>> = Mutex::default();
     std::thread::scope(|scope| {
@@ -72,7 +74,8 @@ fn and_another_one_at_every_call_of_the_start_that_follows() {
     sweep(&both, |points| play(&options, None, points, Lines::Forget));
 }
 
-/// A member that was away is sent a store and installs it; another one joins, is promoted, and the first leaves.
+/// In this scenario a lagging member receives and installs a snapshot. Then another member joins and is promoted, and
+/// the first one leaves.
 fn sweep_between(struck: Struck, format: Format) {
     let mut options = between::scenario();
     options.cluster.snapshot_format = Some(format);
@@ -99,7 +102,7 @@ fn and_at_every_call_while_it_joins() {
     sweep_between(Struck::Joiner, Format::Rows);
 }
 
-/// What the sweeps are about does happen in them: the crash that waits for it comes.
+/// Guards against vacuous sweeps: a crash that waits for a snapshot to be received or installed must trigger.
 #[test]
 fn stores_are_received_and_installed_there() {
     for at in [At::Received, At::Installed] {

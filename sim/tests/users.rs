@@ -1,4 +1,4 @@
-//! A few runs with authentication on, and those that once failed.
+//! Runs a few simulations with authentication enabled, including regression seeds.
 #![cfg(madsim)]
 
 use detcd_sim::options::{Kind, Options};
@@ -14,9 +14,14 @@ fn users_are_served_by_right_alone() {
     }
 }
 
-/// In 6 and 17, who looked at a lease was told of a key that had been hung on it a moment before, and that its user might not read. In 3662 a follower acknowledged entries that a snapshot had replaced meanwhile.
-/// In 7361 a client had so many passwords to try that its request was late. In 11221 a lease that was granted right after an election got the extension of older ones.
-/// In 13776 a sole voter waited for a second one, and counted as a leader that can commit. In 18839 and 19710 a snapshot replaced a longer log of an older term, and the ledger kept that.
+/// Regression seeds:
+///
+/// - 6 and 17: a client that queried a lease saw a just-attached key that its user had no permission to read.
+/// - 3662: a follower acknowledged entries that a snapshot had since replaced.
+/// - 7361: a client had so many passwords to try that its request was late.
+/// - 11221: a lease granted right after an election got the extension meant for older leases.
+/// - 13776: a sole voter that was waiting for a second one counted as a leader that can commit.
+/// - 18839 and 19710: a snapshot replaced a longer log from an older term, but the ledger kept that log.
 #[test]
 fn runs_that_once_failed_keep_every_promise() {
     for seed in [6, 17, 3662, 7361, 11221, 13776, 18839, 19710] {

@@ -1,4 +1,4 @@
-//! The oracle of watching accepts what a watcher was lawfully told, and refuses it once one thing in it is wrong.
+//! Checks that the watch oracle accepts a valid sequence of responses and rejects one with a single defect.
 #![cfg(madsim)]
 
 use std::collections::BTreeMap;
@@ -68,7 +68,7 @@ fn all_keys(start: i64) -> pb::WatchCreateRequest {
     pb::WatchCreateRequest { key, range_end, start_revision: start, prev_kv: true, ..Default::default() }
 }
 
-/// What the oracle says of responses to a watcher.
+/// Runs the oracle on one watcher's responses and returns the violated invariant, if any.
 fn judge(request: pb::WatchCreateRequest, responses: Vec<pb::WatchResponse>) -> Option<Promise> {
     let watches = Watches::default();
     let mut watched = Watched::new(0, request, &told(1, Vec::new()));
@@ -77,7 +77,8 @@ fn judge(request: pb::WatchCreateRequest, responses: Vec<pb::WatchResponse>) -> 
     watch::check(&watches, &rows(), &[], None).err().map(|violation| violation.promise)
 }
 
-/// The same of one who is told only that `b` is gone at 4, where the table has it written there, too, before or after that.
+/// Runs the oracle on a watcher that sees only the deletion of `b` at revision 4, although the table also has puts of
+/// `b` in that revision. `puts` and `deletes` are sub-revisions.
 fn judge_overwritten(puts: &[i64], deletes: i64, compactions: &[i64]) -> Option<Promise> {
     let mut table = table();
     for place in puts {

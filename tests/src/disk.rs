@@ -1,20 +1,20 @@
-//! A member's log file in memory: writes go into a queue, and a crash loses a tail of it.
+//! An in-memory WAL for one member: writes are queued until synced, and a crash loses a suffix of the queue.
 //!
-//! Invariant: `kept` is what a power cut would leave; everything in `queue` was asked for later.
+//! Invariant: `kept` is what survives a power loss; everything in `queue` was written after it.
 
 use std::collections::VecDeque;
 
 use detcd_core::ids::{Index, Term};
 use detcd_core::raft::{Configuration, Entry, HardState, LogPosition, Restored, Write};
 
-/// What one member wrote.
+/// One member's WAL.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct Disk {
     kept: Kept,
     queue: VecDeque<Write>,
 }
 
-/// What a power cut leaves.
+/// The state that survives a power loss.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 struct Kept {
     hard_state: HardState,
@@ -25,7 +25,7 @@ struct Kept {
 }
 
 impl Disk {
-    /// A disk that holds this and nothing under way.
+    /// A disk with this durable state and no pending writes.
     #[must_use]
     pub fn new(restored: &Restored) -> Self {
         let Restored { hard_state, base, configuration, entries, .. } = restored.clone();
@@ -33,18 +33,18 @@ impl Disk {
         Self { kept, queue: VecDeque::new() }
     }
 
-    /// Takes a write in; it is not safe yet.
+    /// Queues a write. It is not durable until synced.
     pub fn write(&mut self, write: Write) {
         self.queue.push_back(write);
     }
 
-    /// How many writes are not safe yet.
+    /// Number of writes that are not durable yet.
     #[must_use]
     pub fn unsynced(&self) -> usize {
         self.queue.len()
     }
 
-    /// Makes the oldest writes safe.
+    /// Makes the oldest `writes` writes durable.
     pub fn sync(&mut self, writes: usize) {
         assert!(writes <= self.queue.len());
         for write in self.queue.drain(..writes) {
@@ -52,13 +52,13 @@ impl Disk {
         }
     }
 
-    /// A power cut: of the writes under way, only the oldest `survive` reached the disk.
+    /// Simulates a power loss: only the oldest `survive` pending writes reach the disk.
     pub fn crash(&mut self, survive: usize) {
         self.sync(survive);
         self.queue.clear();
     }
 
-    /// What a member finds here when it starts again, its store being as far as the log's beginning.
+    /// The state that a member restarts with. Its applied index is the base of the log.
     #[must_use]
     pub fn restored(&self) -> Restored {
         Restored {
@@ -70,25 +70,25 @@ impl Disk {
         }
     }
 
-    /// The safe term.
+    /// The durable term.
     #[must_use]
     pub const fn term(&self) -> Term {
         self.kept.hard_state.term
     }
 
-    /// Whether an entry is safe, by itself or within a snapshot.
+    /// Whether an entry is durable, in the log or covered by a snapshot.
     #[must_use]
     pub fn has(&self, entry: &Entry) -> bool {
         entry.index <= self.kept.base.index || self.entry(entry.index) == Some(entry)
     }
 
-    /// The newest safe place.
+    /// The last durable index.
     #[must_use]
     pub fn last(&self) -> Index {
         self.kept.entries.last().map_or(self.kept.base.index, |entry| entry.index)
     }
 
-    /// The safe entry at a place.
+    /// The durable entry at `index`.
     #[must_use]
     pub fn entry(&self, index: Index) -> Option<&Entry> {
         let offset = index.0.checked_sub(self.kept.base.index.0)?.checked_sub(1)?;
@@ -111,7 +111,7 @@ impl Kept {
     }
 }
 
-/// A first life: nothing on disk but the configuration.
+/// The state at first boot: nothing on disk but the configuration.
 #[must_use]
 pub const fn first_life(configuration: Configuration) -> Restored {
     Restored {

@@ -1,11 +1,19 @@
-//! Tools for tests that look at the engine from outside.
+//! Shared code for black-box tests of the engine.
 //!
-//! Three kinds live beside this library. *Conversations* (`scripts/`) are text: commands, then what the members answered,
-//! recorded with `REWRITE=1` and read by a person before they are kept. *Slow twins* compare every clever function with
-//! an obvious one. *Models* let Stateright walk all interleavings of the shipping engine within bounds, and each is shown
-//! to fail on engines that carry a known bug (`--cfg mutants`).
+//! It supports three kinds of tests:
 //!
-//! Reading order: [`disk`] (a log file that can lose what was not synced), [`script`] (the conversations), [`apply`] (what requests should come to), [`seeds`] (what the fuzzers begin with).
+//! - *Scripts* (`scripts/`) are text files with commands and the members' output. The output is recorded with
+//!   `REWRITE=1` and must be reviewed before it is committed.
+//! - *Reference implementations* compare each optimized function with a naive one.
+//! - *Models* let Stateright explore all interleavings of the production engine, within bounds. Each model is shown to
+//!   fail on engines with an injected bug (`--cfg mutants`).
+//!
+//! Modules:
+//!
+//! - [`disk`]: a WAL that can lose unsynced writes.
+//! - [`script`]: the script interpreter.
+//! - [`apply`]: the reference implementation of apply.
+//! - [`seeds`]: the fuzzers' seed corpora.
 
 pub mod apply;
 pub mod disk;

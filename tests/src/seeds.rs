@@ -1,12 +1,12 @@
-//! The inputs that a fuzz target begins with, for tests that run them without a fuzzer.
+//! Loads the seed corpus of a fuzz target, for tests that run it without a fuzzer.
 
 use std::fs;
 use std::path::Path;
 
-/// The inputs of a target with their names, in the names' order.
+/// Returns a target's seeds with their names, sorted by name.
 ///
 /// # Panics
-/// The target has none.
+/// If the seed directory or a file in it cannot be read.
 #[must_use]
 pub fn seeds(target: &str) -> Vec<(String, Vec<u8>)> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/seeds").join(target);

@@ -1,5 +1,5 @@
-//! What the fuzzer `apply` calls, over its seeds and over each of them with one byte changed: requests as a log has them, applied by
-//! the engine and by its slow twin.
+//! Runs the `apply` fuzz target on its seeds and on single-byte mutations of them. Each input is a sequence of logged
+//! requests, applied by both the engine and the reference implementation.
 #![allow(clippy::unwrap_used)]
 
 use std::fs;
@@ -40,7 +40,7 @@ fn op(request: Request) -> pb::RequestOp {
     pb::RequestOp { request: Some(request) }
 }
 
-/// One of everything that a key can meet.
+/// One of each kind of key operation.
 fn keys() -> Vec<Bytes> {
     let sorted = pb::RangeRequest { sort_order: 2, sort_target: 3, limit: 2, min_mod_revision: 2, ..range("a", "\0") };
     let earlier = pb::RangeRequest { revision: 3, keys_only: true, ..range("\0", "\0") };
@@ -64,7 +64,7 @@ fn keys() -> Vec<Bytes> {
     ]
 }
 
-/// Compares and transactions inside a transaction.
+/// Compares and nested transactions.
 fn transactions() -> Vec<Bytes> {
     use pb::compare::TargetUnion;
     let compare = |key: &'static str, result, target, operand| pb::Compare {
@@ -100,7 +100,7 @@ fn transactions() -> Vec<Bytes> {
     ]
 }
 
-/// Leases and what hangs on them.
+/// Leases and their attached keys.
 fn leases() -> Vec<Bytes> {
     let checkpoint = pb::LeaseCheckpointRequest { checkpoints: vec![pb::LeaseCheckpoint { id: 5, remaining_ttl: 3 }] };
     vec![
@@ -117,7 +117,7 @@ fn leases() -> Vec<Bytes> {
     ]
 }
 
-/// What a cluster says about itself, and one thing that nobody may ask for here.
+/// Cluster metadata requests, and one auth request, which the harness treats as invalid.
 fn cluster() -> Vec<Bytes> {
     use detcd_proto::membershippb as members;
     let version = || "3.7.0".to_owned();
@@ -153,7 +153,7 @@ fn play(bytes: &[u8]) -> Tally {
     fuzz::play(bytes, commands)
 }
 
-/// `WRITE_SEEDS=1` writes the seeds anew.
+/// `WRITE_SEEDS=1` regenerates the seed files.
 #[test]
 fn the_seeds_come_to_what_they_should() {
     for (name, bytes, tally) in written() {
@@ -190,7 +190,6 @@ fn a_changed_byte_changes_both_alike() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 500, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Whatever the choices, the engine and its twin agree.
     #[test]
     fn any_choices_come_to_the_same(pace in 0_u8..128, choices in vec(any::<u8>(), 0..600)) {
         play(&fuzz::drawn_input(pace, &choices));

@@ -1,11 +1,11 @@
-//! `tests/cluster.sh`, which `make cluster` runs: whoever starts it hears that members did not start, and why.
+//! Tests that `tests/cluster.sh` (`make cluster`) reports members that fail, and why.
 #![allow(clippy::unwrap_used)]
 
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// The script with members that run `detcd`, and their directory.
+/// Returns a command that runs the script with the binary `detcd`, and the members' directory.
 fn cluster(name: &str, detcd: &Path) -> (Command, PathBuf) {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("cluster.sh");
     let directory = std::env::temp_dir().join(format!("detcd-cluster-{name}-{}", std::process::id()));

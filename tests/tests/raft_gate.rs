@@ -1,5 +1,5 @@
-//! Whatever peers send, in whatever order: a member never panics, its commit index never goes back, and what it hands to
-//! the state machine has no gap.
+//! Property test: for arbitrary peer messages in any order, a member never panics, its commit index never decreases,
+//! and the entries it applies have no gaps.
 
 #![allow(clippy::unwrap_used, reason = "a test says what failed by failing")]
 
@@ -12,7 +12,7 @@ use detcd_core::raft::{
 use detcd_tests::disk::first_life;
 use proptest::prelude::*;
 
-/// Mostly sensible, sometimes at the very end.
+/// Mostly small numbers, sometimes boundary values.
 fn number() -> impl Strategy<Value = u64> {
     prop_oneof![12 => 0..8_u64, 1 => Just(u64::MAX), 1 => Just(u64::MAX - 1), 1 => u64::MAX / 2 - 1..=u64::MAX / 2 + 1]
 }
@@ -30,7 +30,7 @@ fn kind() -> impl Strategy<Value = EntryKind> {
     prop_oneof![4 => Just(EntryKind::Normal), 1 => Just(EntryKind::ConfChange), 1 => Just(EntryKind::ConfChangeV2)]
 }
 
-/// Entries that follow a place, unless they do not.
+/// An append whose entries usually, but not always, follow `previous` contiguously.
 fn append() -> impl Strategy<Value = Message> {
     let entries = prop::collection::vec((0..2_u64, kind(), bytes(), prop::bool::weighted(0.05)), 0..4);
     (number(), mark(), entries, number()).prop_map(|(term, previous, entries, commit)| {
@@ -47,7 +47,7 @@ fn append() -> impl Strategy<Value = Message> {
     })
 }
 
-/// A snapshot that mostly has the member under test in it.
+/// A snapshot whose configuration usually includes the member under test.
 fn snapshot() -> impl Strategy<Value = Snapshot> {
     let members = || prop::collection::btree_set(prop_oneof![8 => 1..5_u64, 1 => Just(0)].prop_map(MemberId), 0..4);
     (mark(), members(), members(), prop::bool::weighted(0.8)).prop_map(|(mark, mut voters, learners, sensible)| {
@@ -112,7 +112,7 @@ fn input() -> impl Strategy<Value = Input> {
     ]
 }
 
-/// The message as somebody of this very term would send it.
+/// Rewrites a message as a peer in term `present` would send it.
 fn of_term(present: Term, message: Message) -> Message {
     match message {
         Message::Append { previous, entries, commit, .. } => {
@@ -134,15 +134,15 @@ fn of_term(present: Term, message: Message) -> Message {
     }
 }
 
-/// A member and the shell around it.
+/// A Raft instance and a minimal driver for it.
 struct Shell {
     raft: Raft,
     effects: Effects,
-    /// How far entries or snapshots were handed to the state machine.
+    /// The last index passed to the state machine, as an entry or a snapshot.
     handed: Index,
-    /// What the changes of the membership come to, over and over.
+    /// The results of conf change entries, used cyclically.
     changes: Vec<Option<Change>>,
-    /// A copy of the member that was told of lost entries through `step`. It gets every later input, too.
+    /// A copy of the member that detected lost entries through `step`. It also gets every later input.
     halted: Option<Raft>,
 }
 
@@ -175,7 +175,8 @@ impl Shell {
         assert!(commit <= self.raft.commit());
     }
 
-    /// Takes a message both ways: they do the same, and what `receive` returns stands among the effects as well.
+    /// Delivers a message through both `step` and `receive`. They must behave the same, and the result of `receive`
+    /// must agree with the effects.
     fn receive(&mut self, from: MemberId, message: Message) {
         let (mut twin, mut effects) = (self.raft.clone(), Effects::new());
         twin.step(Input::Received { from, message: message.clone() }, &mut effects);
@@ -198,7 +199,7 @@ impl Shell {
         }
     }
 
-    /// Carries out what is asked for, and what follows from that.
+    /// Handles pending effects until there are none left.
     fn settle(&mut self) {
         while let Some(effect) = self.effects.pop() {
             match effect {

@@ -1,4 +1,4 @@
-//! Conversations between members, as text: each file under `scripts/raft` makes the claim that is its name.
+//! Runs the data-driven Raft scripts in `scripts/raft`. Each file's name states the behaviour it checks.
 
 #![allow(clippy::unwrap_used, reason = "a test says what failed by failing")]
 

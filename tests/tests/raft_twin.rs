@@ -1,4 +1,5 @@
-//! Every clever function of Raft beside an obvious one: quorums, the search for agreement, the leader's view of a member.
+//! Compares Raft's optimized functions with naive reference implementations: quorums, log matching and follower
+//! progress.
 
 #![allow(clippy::unwrap_used, reason = "a test says what failed by failing")]
 
@@ -20,7 +21,7 @@ fn voters(count: u64) -> BTreeSet<MemberId> {
     (1..=count).map(MemberId).collect()
 }
 
-/// Sorts the values: what the middle one has reached, a majority has.
+/// The highest value that a quorum has reached: the lower median.
 fn reached_slow(values: &[u64]) -> u64 {
     let mut sorted = values.to_vec();
     sorted.sort_unstable();
@@ -38,7 +39,7 @@ fn a_quorum_has_reached_what_the_middle_has() {
     }
 }
 
-/// A member that was elected by its voters, with a log of this length.
+/// An elected leader with a log of `length` entries.
 fn leader(configuration: Configuration, length: u64) -> Raft {
     let mut effects = Effects::new();
     let config = Config { pre_vote: false, ..Config::new(MemberId(1)) };
@@ -57,7 +58,7 @@ fn leader(configuration: Configuration, length: u64) -> Raft {
 }
 
 proptest! {
-    /// Whatever learners acknowledge, a leader commits what the middle of the voters has.
+    /// A leader commits the median of the voters' match indexes, whatever learners acknowledge.
     #[test]
     fn learners_count_for_nothing(
         voters in 1..6_u64,
@@ -86,7 +87,7 @@ proptest! {
     }
 }
 
-/// Tries all ways in which the missing answers may turn out.
+/// Tries every possible outcome of the missing votes.
 fn verdict_slow(answers: &[Option<VoteReply>]) -> VoteResult {
     let missing = answers.iter().filter(|answer| answer.is_none()).count();
     let granted = answers.iter().filter(|answer| **answer == Some(VoteReply::Granted)).count();
@@ -108,7 +109,7 @@ fn an_election_is_decided_when_no_answer_can_change_it() {
             let mut votes = Votes::default();
             for (member, answer) in (1..).zip(&answers) {
                 assert!(answer.is_none_or(|answer| votes.note(MemberId(member), answer)));
-                // A second answer and a stranger's answer change nothing.
+                // Duplicate votes and votes from non-members are ignored.
                 assert!(answer.is_none() || !votes.note(MemberId(member), VoteReply::Granted));
                 votes.note(MemberId(100 + member), VoteReply::Granted);
             }
@@ -118,7 +119,7 @@ fn an_election_is_decided_when_no_answer_can_change_it() {
 }
 
 prop_compose! {
-    /// A log after a base; terms never go back.
+    /// A log that follows a base position, with non-decreasing terms.
     fn some_log()(base in 0..5_u64, base_term in 1..4_u64, steps in prop::collection::vec((0..3_u64, 0..4_usize), 0..12)) -> Log {
         let base_term = if base == 0 { 0 } else { base_term };
         let mut term = base_term.max(1);
@@ -130,7 +131,7 @@ prop_compose! {
     }
 }
 
-/// Walks back, place by place.
+/// Scans backwards one index at a time.
 fn newest_within_slow(log: &Log, index: Index, term: Term) -> Option<LogPosition> {
     let newest = index.0.min(log.last().index.0);
     let mut places = (log.base().index.0..=newest).rev();
@@ -138,7 +139,7 @@ fn newest_within_slow(log: &Log, index: Index, term: Term) -> Option<LogPosition
     Some(LogPosition::new(Index(found), log.term_at(Index(found)).unwrap()))
 }
 
-/// Takes entry after entry until one does not fit.
+/// Takes entries one at a time until one does not fit.
 fn slice_slow(log: &Log, after: u64, upto: u64, entries_max: usize, bytes_max: u64) -> Vec<Entry> {
     let mut taken: Vec<Entry> = Vec::new();
     for entry in log.entries().filter(|entry| after < entry.index.0 && entry.index.0 <= upto) {
@@ -184,7 +185,7 @@ proptest! {
     }
 }
 
-/// A member as its leader sees it, with everything ever sent kept in a list.
+/// Reference implementation of a follower's progress, which keeps every sent append in a list.
 #[derive(Debug)]
 struct SlowProgress {
     matched: u64,
@@ -192,7 +193,7 @@ struct SlowProgress {
     probing: bool,
     waiting: bool,
     sent: Vec<(u64, u64)>,
-    /// What is known of a snapshot for the member: nothing, that it is being made, or where it stands.
+    /// `None`: no snapshot. `Some(None)`: a snapshot is being made. `Some(Some(index))`: it was sent, at this index.
     snapshot: Option<Option<u64>>,
     heard: bool,
 }
@@ -265,7 +266,7 @@ impl SlowProgress {
         self.heard
     }
 
-    /// Only what is on its way can arrive, and only what is asked for can be made.
+    /// Ends a snapshot transfer. `arrived` is the snapshot's index if it was received.
     fn on_snapshot(&mut self, arrived: Option<u64>) {
         self.probe(arrived.unwrap_or(0).max(self.matched) + 1);
         self.waiting = true;
@@ -288,7 +289,7 @@ enum Event {
     },
     HeartbeatAnswered,
     Unreachable,
-    /// The leader looked for its quorum.
+    /// The leader ran its quorum check.
     Looked,
     EntriesGone,
     SnapshotMade {

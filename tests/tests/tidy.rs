@@ -1,4 +1,4 @@
-//! The tidy test: what the project promises about its own text, held as ratchets that may only tighten.
+//! Checks the project's rules for its source and docs. The allowances are ratchets: they may only decrease.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -6,11 +6,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Functions longer than 70 lines. May only go down.
+/// Functions longer than 70 lines. May only decrease.
 const LONG_FUNCTIONS_ALLOWED: usize = 0;
-/// Files longer than 600 lines, tests apart. May only go down.
+/// Files longer than 600 lines, excluding tests. May only decrease.
 const LONG_FILES_ALLOWED: usize = 0;
-/// Structs with more than 12 fields, wire messages apart. May only go down.
+/// Structs with more than 12 fields, excluding wire messages. May only decrease.
 const WIDE_STRUCTS_ALLOWED: usize = 1;
 
 const PACKAGES: [&str; 8] = ["proto", "core", "io", "sim", "server", "ctl", "bench", "tests"];
@@ -79,7 +79,7 @@ fn files_stay_within_their_budget() {
     assert_eq!(long.len(), LONG_FILES_ALLOWED, "{long:?}");
 }
 
-/// Functions of more than 70 lines: from the line with `fn` to the brace that closes at its indentation.
+/// Finds functions of more than 70 lines, counted from the `fn` line to the closing brace at the same indentation.
 fn long_functions(name: &str, text: &str) -> Vec<String> {
     let lines: Vec<&str> = text.lines().collect();
     let mut found = Vec::new();
@@ -139,7 +139,7 @@ fn structs_have_few_fields() {
     assert_eq!(wide.len(), WIDE_STRUCTS_ALLOWED, "{wide:#?}");
 }
 
-/// Words that must not appear in the code of some packages, and the files that may use them all the same.
+/// Each entry is a banned string, the packages it is banned in, and the exempt files.
 const BANNED: &[(&str, &[&str], &[&str])] = &[
     ("cfg(madsim)", &["proto", "core", "io", "server", "bench", "tests"], &["tests/tests/tidy.rs"]),
     ("spawn_blocking", &["core", "io", "server"], &[]),
@@ -193,7 +193,7 @@ fn banned_words_stay_out() {
     assert_eq!(found, Vec::<String>::new());
 }
 
-/// The packages of ours that a package's production code may use.
+/// The workspace packages that each package's production code may depend on.
 const EDGES: &[(&str, &[&str])] = &[
     ("proto", &[]),
     ("core", &[]),
@@ -204,7 +204,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("bench", &["proto"]),
 ];
 
-/// The names in the dependency tables of a manifest, development apart.
+/// The names in a manifest's dependency tables, excluding dev and build dependencies.
 fn dependencies(package: &str) -> BTreeSet<String> {
     let manifest = fs::read_to_string(root().join(package).join("Cargo.toml")).unwrap_or_default();
     let mut names = BTreeSet::new();
@@ -232,7 +232,7 @@ fn packages_use_only_what_the_map_allows() {
     assert!(core.contains("#![no_std]"));
 }
 
-/// Paths in backquotes in a document.
+/// The backquoted paths of Rust files in a document.
 fn named_paths(text: &str) -> Vec<String> {
     let quoted = text.split('`').skip(1).step_by(2);
     quoted.filter(|name| name.contains('/') && name.ends_with(".rs")).map(str::to_owned).collect()
@@ -282,7 +282,7 @@ fn code_and_verbs_name_only_pages_that_exist() {
     assert_eq!(missing, Vec::<String>::new());
 }
 
-/// `a/{b,c}.rs` as a shell takes it.
+/// Performs shell brace expansion, as in `a/{b,c}.rs`.
 fn expanded(pattern: &str) -> Vec<String> {
     let Some((before, rest)) = pattern.split_once('{') else { return vec![pattern.to_owned()] };
     let (names, after) = rest.split_once('}').unwrap();
@@ -304,7 +304,7 @@ fn scripts_name_only_sources_that_exist() {
     }
 }
 
-/// What a verb would do with these variables.
+/// The commands that `make` would run for this target and these variables.
 fn dry_run(words: &[&str]) -> String {
     let output = Command::new("make").arg("-n").args(words).current_dir(root()).output().unwrap();
     String::from_utf8(output.stdout).unwrap()
@@ -342,7 +342,8 @@ fn modules(package: &str) -> BTreeSet<String> {
     declared.collect()
 }
 
-/// Which other modules each module of a package uses. What fuzzers call drives many parts at once and is left out, as tests are.
+/// The dependencies between a package's modules. Tests and fuzz harnesses are excluded, because they drive many modules
+/// at once.
 fn uses(package: &str) -> BTreeMap<String, BTreeSet<String>> {
     let modules = modules(package);
     let mut uses = BTreeMap::<String, BTreeSet<String>>::new();
@@ -370,7 +371,7 @@ fn uses(package: &str) -> BTreeMap<String, BTreeSet<String>> {
 fn modules_point_one_way() {
     for package in ["core", "io"] {
         let mut uses = uses(package);
-        // Who uses nobody that is left is no part of a circle.
+        // A module with no remaining dependencies is not part of a cycle.
         while let Some(free) = uses.iter().find(|(_, used)| used.is_empty()).map(|(module, _)| module.clone()) {
             uses.remove(&free);
             for used in uses.values_mut() {

@@ -1,6 +1,7 @@
-//! The table maker as a process: arguments, progress, and no server left behind on a signal.
+//! The benchmark binary: parses arguments, prints progress, and stops its servers on a signal.
 //!
-//! It runs on one thread. The generator then costs the servers, which share the cores with it, no more than it must.
+//! It is single-threaded, so that the load generator takes as little CPU as possible from the servers on the same
+//! cores.
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "the page and its progress are what this binary is for")]
 
 use std::error::Error;
@@ -22,46 +23,47 @@ use detcd_bench::table::pauses::Pauses;
 use detcd_bench::table::rows::{Row, Size};
 use detcd_bench::table::server::{Kind, version};
 
-/// Compares detcd with etcd and with a plain server of durable puts.
+/// Benchmarks detcd against etcd and a baseline server that only persists puts.
 ///
-/// A server without a path is left out.
+/// A server is skipped if the path of its binary is not given.
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Arguments {
-    /// The detcd binary.
+    /// Path of the detcd binary.
     #[arg(long)]
     detcd: Option<PathBuf>,
-    /// The etcd binary.
+    /// Path of the etcd binary.
     #[arg(long)]
     etcd: Option<PathBuf>,
-    /// The detcd-floor binary.
+    /// Path of the detcd-floor binary, the baseline server.
     #[arg(long)]
     floor: Option<PathBuf>,
-    /// How often every figure is measured.
+    /// Number of times each measurement is repeated.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
-    /// How many seconds each time.
+    /// Duration of each measurement, in seconds.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
     seconds: u16,
-    /// Size of the key space.
+    /// Number of keys in the key space.
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
     keys: u64,
-    /// Clients beyond this number share connections.
+    /// Maximum number of connections. Additional clients share them.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..))]
     connections_max: u16,
-    /// Where the servers' directories are made. They must be on a real disk for the figures to mean anything.
+    /// Parent of the servers' data directories. It must be on a real disk for the results to be meaningful.
     #[arg(long, default_value = "target/bench")]
     directory: PathBuf,
-    /// Only rows whose name with clients (`put 100`), and scenes whose name (`fanout, one prefix`), contains one of these.
+    /// Run only the rows (name and client count, as in `put 100`) and scenarios (as in `fanout, one prefix`) that
+    /// contain one of these substrings.
     #[arg(long, value_delimiter = ',')]
     rows: Vec<String>,
-    /// How many puts make the stores that are filled beforehand.
+    /// Number of puts used to build each preloaded dataset.
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(100..=1_000_000_000))]
     dataset: u64,
-    /// One short round of a few rows, only to see that everything works.
+    /// Run one short round of a few rows, as a smoke test.
     #[arg(long)]
     smoke: bool,
-    /// Write the page to this file too.
+    /// Also write the report to this file.
     #[arg(long)]
     out: Option<PathBuf>,
 }

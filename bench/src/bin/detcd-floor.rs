@@ -1,4 +1,4 @@
-//! The floor server as a process: its listener, its writer's thread, and an end when either ends.
+//! The baseline ("floor") server binary: runs the gRPC listener and the writer thread, and exits when either stops.
 #![expect(clippy::print_stderr, reason = "why it ended is the only thing this binary has to say")]
 
 use std::error::Error;
@@ -11,11 +11,11 @@ use clap::Parser;
 use detcd_bench::floor;
 use tokio::sync::oneshot;
 
-/// A server that only makes puts durable: what detcd and etcd are measured against.
+/// A baseline server that only persists puts, for comparison with detcd and etcd.
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Arguments {
-    /// An empty directory for the file that is written.
+    /// An empty directory for the data file.
     #[arg(long)]
     data_dir: PathBuf,
     /// The address to serve gRPC on.

@@ -1,4 +1,4 @@
-//! Compares how fast three members of detcd and of etcd start, by turns.
+//! Compares the startup time of three-member detcd and etcd clusters, alternating between the two.
 #![expect(
     clippy::print_stdout,
     clippy::print_stderr,
@@ -15,25 +15,25 @@ use detcd_bench::stop::until_signalled;
 use detcd_bench::table::machine::Machine;
 use detcd_bench::table::server::{Kind, version};
 
-/// Compares how fast three members of detcd and of etcd start.
+/// Compares the startup time of three-member detcd and etcd clusters.
 ///
-/// A server without a path is left out.
+/// A server is skipped if the path of its binary is not given.
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Arguments {
-    /// The detcd binary.
+    /// Path of the detcd binary.
     #[arg(long)]
     detcd: Option<PathBuf>,
-    /// The etcd binary.
+    /// Path of the etcd binary.
     #[arg(long)]
     etcd: Option<PathBuf>,
-    /// How often each start is made.
+    /// Number of times each kind of start is repeated.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
-    /// Threads that keep the machine busy meanwhile.
+    /// Number of threads that spin to load the CPUs during the measurement.
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u16).range(..=256))]
     busy: u16,
-    /// Where the members' directories are made.
+    /// Parent of the members' data directories.
     #[arg(long, default_value = "target/bench")]
     directory: PathBuf,
 }
@@ -56,7 +56,7 @@ async fn compare(arguments: &Arguments) -> Result<(), Box<dyn Error>> {
         return Err("neither --detcd nor --etcd is given: nothing to measure".into());
     }
     for _ in 0..arguments.busy {
-        // They end with the process.
+        // Never joined: these threads run until the process exits.
         std::thread::spawn(|| {
             loop {
                 std::hint::spin_loop();

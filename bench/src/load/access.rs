@@ -1,4 +1,4 @@
-//! How clients get in: in the clear or by TLS, as nobody or as a user.
+//! Client connection settings: plaintext or TLS, anonymous or authenticated.
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,34 +13,33 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-/// The name in the certificates of servers.
+/// The host name in server certificates.
 const HOST: &str = "localhost";
 
-/// How clients get in. Without anything: in the clear and as nobody.
+/// Client connection settings. The default is plaintext and anonymous.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
     tls: Option<Arc<ClientConfig>>,
     pub(super) token: Option<HeaderValue>,
 }
 
-/// A connection in the clear, or by TLS.
+/// A plaintext or TLS connection.
 pub(super) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 
-/// What a server shows, as PEM, and how clients get in there.
+/// A self-signed server certificate, and client settings that trust it.
 #[derive(Debug)]
 pub struct Certificate {
-    /// The certificate.
+    /// The certificate, in PEM.
     pub certificate: String,
-    /// Its key.
+    /// The private key, in PEM.
     pub key: String,
-    /// By TLS, and as nobody.
+    /// Anonymous access over TLS.
     pub access: Access,
 }
 
 impl Certificate {
-    /// A new one.
     pub fn generate() -> io::Result<Self> {
         let CertifiedKey { cert, signing_key } =
             generate_simple_self_signed([HOST.to_owned(), "127.0.0.1".to_owned()]).map_err(io::Error::other)?;
@@ -49,7 +48,8 @@ impl Certificate {
     }
 }
 
-/// A client of TLS 1.3 that takes this certificate alone. It speaks one cipher, so that all servers encrypt alike.
+/// A TLS 1.3 client config that trusts only `certificate`. It offers one cipher suite, so every server pays the same
+/// encryption cost.
 #[expect(deprecated, reason = "what is after the handshake does not depend on its algorithms")]
 fn trusting(certificate: CertificateDer<'static>) -> io::Result<ClientConfig> {
     let mut trusted = RootCertStore::empty();
@@ -63,17 +63,17 @@ fn trusting(certificate: CertificateDer<'static>) -> io::Result<ClientConfig> {
 }
 
 impl Access {
-    /// The same way, for whoever has this token.
+    /// Returns the same settings with an auth token.
     pub fn with_token(&self, token: &str) -> Result<Self, InvalidHeaderValue> {
         Ok(Self { tls: self.tls.clone(), token: Some(token.parse()?) })
     }
 
-    /// What the URIs of requests begin with.
+    /// The URI scheme for requests.
     pub(super) fn scheme(&self) -> &'static str {
         if self.tls.is_some() { "https" } else { "http" }
     }
 
-    /// Opens a connection, up to the end of its handshake.
+    /// Opens a connection and completes the TLS handshake, if any.
     pub(super) async fn connect(&self, server: SocketAddr) -> io::Result<Box<dyn Socket>> {
         let socket = TcpStream::connect(server).await?;
         socket.set_nodelay(true)?;

@@ -1,4 +1,4 @@
-//! Work beside a run, on a thread with a runtime of its own, from its readiness until it is told to stop.
+//! Runs background work on a dedicated thread and runtime until it is stopped.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -9,26 +9,25 @@ use tokio::sync::{Notify, oneshot};
 
 use super::run::LoadError;
 
-/// A thread at work. Dropping it tells the thread to stop and does not wait for it.
+/// Handle to the background thread. Dropping it signals the thread to stop, without joining it.
 #[derive(Debug)]
 pub struct BackgroundWork {
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<Result<(), LoadError>>>,
 }
 
-/// How the work tells that what it needs is there: a run may begin.
+/// Lets the work signal that its setup is complete and the run may start.
 #[derive(Clone, Debug, Default)]
 pub struct Ready(Arc<Notify>);
 
 impl Ready {
-    /// Tells it.
     pub fn tell(&self) {
         self.0.notify_one();
     }
 }
 
 impl BackgroundWork {
-    /// Starts the work and waits until it is ready. Work that ends before that has failed.
+    /// Starts the work and waits until it is ready. Returns an error if the work exits first.
     pub async fn start<W, F>(work: W) -> Result<Self, LoadError>
     where
         W: FnOnce(Ready) -> F + Send + 'static,
@@ -58,18 +57,18 @@ impl BackgroundWork {
         }
     }
 
-    /// Whether the work has ended by itself.
+    /// Whether the thread has already exited.
     pub fn has_ended(&self) -> bool {
         self.thread.as_ref().is_none_or(JoinHandle::is_finished)
     }
 
-    /// Stops the work and tells how it went.
+    /// Stops the work and returns its result.
     pub fn stop(mut self) -> Result<(), LoadError> {
         self.end()
     }
 
     fn end(&mut self) -> Result<(), LoadError> {
-        // A thread that has ended by itself hears nothing.
+        // Dropping the sender is the stop signal. It has no effect if the thread has already exited.
         drop(self.stop.take());
         match self.thread.take().map(JoinHandle::join) {
             Some(Ok(result)) => result,

@@ -1,7 +1,8 @@
-//! One TCP connection that carries gRPC calls of any number of clients: the measured unary ones, and others as [`Call`]s.
+//! A minimal gRPC client that multiplexes the calls of many clients over one TCP connection.
 //!
-//! Straight over `h2`: no service stack, no codec, no retries. A call either ends with what the server answered or with
-//! a [`CallError`], which means that the connection or the protocol broke and the run is over.
+//! The measured unary calls have a dedicated path; all others use a [`Call`]. It is built directly on `h2`, with no
+//! service stack, codec or retries. A call returns either the server's response or a [`CallError`], which means that
+//! the connection or protocol failed and the run is over.
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -19,17 +20,17 @@ use super::framing::{Malformed, Refusal, refusal, unframe};
 use super::requests::{Request, Rpc};
 use super::stream::{Call, Next};
 
-/// What HTTP/2 grants without being asked: a client that grants no more than that is soon stuck unless it reads.
+/// HTTP/2's default window size. With it, a client that does not read soon stalls the stream.
 const NARROW_WINDOW_BYTES: u32 = 65_535;
-/// Replies are bounded by etcd's own request limit and a margin; anything longer is a fault of the server.
+/// Well above etcd's request size limit. A longer reply is a server bug.
 const REPLY_BYTES_MAX: usize = 4 << 20;
-/// Receive windows so wide that flow control never slows a server down.
+/// Receive windows large enough that flow control never throttles the server.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 
 const _: () = assert!(REPLY_BYTES_MAX <= STREAM_WINDOW_BYTES as usize);
 
-/// What the server said.
+/// The server's response to a unary call.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Answer {
     /// The reply's message, not yet decoded.
@@ -38,19 +39,18 @@ pub enum Answer {
     Refused(Refusal),
 }
 
-/// The connection or the protocol broke.
+/// A connection or protocol failure.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// No connection.
     #[error("connection: {0}")]
     Socket(#[from] std::io::Error),
-    /// The HTTP/2 connection or the stream was ended by an error.
+    /// The HTTP/2 connection or stream failed.
     #[error("HTTP/2: {0}")]
     Http2(#[from] h2::Error),
     /// An HTTP status other than 200: not a gRPC server.
     #[error("HTTP status {0}")]
     HttpStatus(StatusCode),
-    /// The reply is not gRPC.
+    /// The reply is not valid gRPC.
     #[error(transparent)]
     Malformed(#[from] Malformed),
 }
@@ -58,7 +58,7 @@ pub enum CallError {
 /// A client's handle to a connection. Clones share the connection; each makes one call at a time.
 #[derive(Clone)]
 pub struct Caller {
-    /// What URIs begin with.
+    /// Scheme and authority of request URIs.
     root: Arc<str>,
     sender: SendRequest<Bytes>,
     uris: Uris,
@@ -66,17 +66,17 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// Opens a connection in the clear, for nobody, and lets a task drive it until the last clone is gone.
+    /// Opens an anonymous plaintext connection. A spawned task drives it until the last clone is dropped.
     pub async fn connect(server: SocketAddr) -> Result<Self, CallError> {
         Self::connect_as(server, &Access::default()).await
     }
 
-    /// The same by another way in.
+    /// Opens a connection with the given TLS settings and token.
     pub async fn connect_as(server: SocketAddr, access: &Access) -> Result<Self, CallError> {
         Self::connect_with(server, access, STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES).await
     }
 
-    /// A connection over which a server can send little that is not read.
+    /// Opens a connection with small receive windows, so the server can send little unread data.
     pub async fn connect_narrow(server: SocketAddr) -> Result<Self, CallError> {
         Self::connect_with(server, &Access::default(), NARROW_WINDOW_BYTES, NARROW_WINDOW_BYTES).await
     }
@@ -93,13 +93,13 @@ impl Caller {
             .enable_push(false)
             .handshake::<_, Bytes>(access.connect(server).await?)
             .await?;
-        // If it breaks, each call learns so from its own stream.
+        // Each call sees a connection error on its own stream.
         tokio::spawn(async move { driver.await.ok() });
         let root = format!("{}://{server}", access.scheme());
         Ok(Self { sender, uris: Uris::of(&root), root: root.into(), token: access.token.clone() })
     }
 
-    /// Begins a call of any method, to send and take messages at will.
+    /// Opens a streaming call to any method.
     pub async fn open(&mut self, path: &str) -> Result<Call, CallError> {
         poll_fn(|context| self.sender.poll_ready(context)).await?;
         let (response, upload) = self.sender.send_request(head(uri(&self.root, path), self.token.as_ref()), false)?;
@@ -144,7 +144,7 @@ impl Caller {
     }
 }
 
-/// Where each method lives on one server. Cloning a `Uri` copies no text.
+/// Precomputed URI of each method on one server. Cloning a `Uri` does not copy its text.
 #[derive(Clone)]
 struct Uris {
     put: Uri,
@@ -184,7 +184,7 @@ fn head(uri: Uri, token: Option<&HeaderValue>) -> http::Request<()> {
     head
 }
 
-/// All bytes of a reply's body. The usual reply is one chunk and is not copied.
+/// Reads a reply's whole body. The common single-chunk reply is not copied.
 async fn gather(download: &mut RecvStream) -> Result<Bytes, CallError> {
     let Some(first) = next_chunk(download).await? else { return Ok(Bytes::new()) };
     let Some(second) = next_chunk(download).await? else { return Ok(first) };

@@ -1,7 +1,7 @@
-//! What may go on beside a load: compaction, defragmentation, a download, clients that do not read, and so on.
+//! Background loads that run alongside a benchmark: compaction, defragmentation, snapshots, stuck watchers and others.
 //!
-//! Each disturbance begins when it is told to. One that ends tells how long it took and is not repeated, apart from ranges: to
-//! repeat it would make more of it the faster a server is.
+//! Each starts on request. A finite one runs once and reports its duration, because repeating it would put more load on
+//! a faster server. Large ranges are the exception: they repeat at a fixed interval.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -35,65 +35,60 @@ const TXN: &str = "/etcdserverpb.KV/Txn";
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const DEFRAGMENT: &str = "/etcdserverpb.Maintenance/Defragment";
 const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
-/// The field of a range's response that has a key and its value.
+/// Protobuf field number of `RangeResponse.kvs`.
 const PAIRS_FIELD: u32 = 2;
-/// gRPC's code for a method that is not there.
+/// gRPC status code.
 const UNIMPLEMENTED: u32 = 12;
-/// How long somebody who guesses a password waits for the answer.
+/// Timeout for a login attempt with a wrong password.
 const GUESS_PATIENCE: Duration = Duration::from_secs(5);
-/// The time between two large ranges.
+/// Interval between large ranges.
 const RANGE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A disturbance.
+/// A load that runs alongside the measured requests.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Disturbance {
-    /// Everything that was superseded by this revision is removed; it ends when the store has done it.
+    /// A physical compaction at `revision`. Completes when the superseded revisions have been removed.
     Compaction {
-        /// The revision.
         revision: i64,
     },
-    /// The store is defragmented.
     Defragmentation,
-    /// The store is downloaded.
+    /// A snapshot download.
     Snapshot,
-    /// Watchers of everything that never read, each with a connection of its own.
+    /// Watchers of all keys that never read, each on its own connection.
     StuckWatchers {
-        /// How many.
         watchers: usize,
     },
-    /// A watcher of everything that starts in the past.
+    /// A watcher of all keys that starts at a past revision.
     LateWatcher {
-        /// From this revision
+        /// The start revision.
         from: i64,
-        /// until it has caught up with this one.
+        /// The watcher stops once it has caught up to this revision.
         upto: i64,
     },
-    /// Many keys are read at once, every second.
+    /// One large range request per second.
     LargeRange {
-        /// How many.
+        /// Keys per request.
         keys: i64,
     },
-    /// All keys are read by one range.
+    /// One range request over all keys.
     WholeRange {
-        /// What their values have.
+        /// Minimum response size: the total size of the values.
         bytes_least: u64,
-        /// Whether they are sorted by their last change, inside a transaction.
+        /// Whether the range is sorted by mod revision and wrapped in a transaction.
         is_sorted_in_txn: bool,
     },
-    /// A [tenant](super::tenants) at full speed.
+    /// A [tenant](super::tenants) that writes as fast as it can.
     NoisyTenant {
-        /// How many put.
         clients: usize,
     },
-    /// Somebody who guesses the password of [`super::users`]' user.
+    /// Failed logins as the user created by [`super::users`].
     WrongPasswords {
-        /// How often.
         per_second: u32,
     },
 }
 
 impl Disturbance {
-    /// Whether it comes to an end by itself.
+    /// Whether the load completes without being stopped.
     pub fn ends(self) -> bool {
         !matches!(
             self,
@@ -105,7 +100,7 @@ impl Disturbance {
     }
 }
 
-/// A disturbance at work, on a thread of its own.
+/// Runs a background load on a dedicated thread.
 #[derive(Debug)]
 pub struct Disturber {
     thread: BackgroundWork,
@@ -116,7 +111,7 @@ pub struct Disturber {
 type Took = Mutex<Vec<Duration>>;
 
 impl Disturber {
-    /// Prepares the disturbance.
+    /// Prepares the load. Except for stuck watchers, it then waits for `begin`.
     pub async fn start(server: SocketAddr, disturbance: Disturbance) -> Result<Self, LoadError> {
         let (go, took) = (Arc::new(Notify::new()), Arc::new(Took::default()));
         let (going, taking) = (Arc::clone(&go), Arc::clone(&took));
@@ -124,17 +119,17 @@ impl Disturber {
         Ok(Self { thread, go, took })
     }
 
-    /// Lets it begin.
+    /// Starts the prepared load.
     pub fn begin(&self) {
         self.go.notify_one();
     }
 
-    /// Whether it has come to its end, or failed.
+    /// Whether the load has completed or failed.
     pub fn is_over(&self) -> bool {
         self.thread.has_ended() || !self.took.lock().expect("adding does not panic").is_empty()
     }
 
-    /// Stops it, and tells how long each that came to its end took.
+    /// Stops the load and returns the duration of each completed operation.
     pub fn stop(self) -> Result<Vec<Duration>, LoadError> {
         self.thread.stop()?;
         let mut took = self.took.lock().expect("adding does not panic");
@@ -241,7 +236,7 @@ async fn read_all(caller: &mut Caller, bytes_least: u64, is_sorted_in_txn: bool)
     }
 }
 
-/// Tries one password after the other, and waits for none of them.
+/// Sends wrong passwords at a fixed rate, without waiting for the responses.
 async fn guess(caller: &Caller, per_second: u32) -> Result<(), LoadError> {
     let mut due = interval(Duration::from_secs(1) / per_second);
     let mut guesses = JoinSet::new();
@@ -251,7 +246,7 @@ async fn guess(caller: &Caller, per_second: u32) -> Result<(), LoadError> {
         let request = AuthenticateRequest { name: USER.to_owned(), password: format!("guess {number}") };
         guesses.spawn(async move { timeout(GUESS_PATIENCE, caller.ask(AUTHENTICATE, &request)).await });
         while let Some(answered) = guesses.try_join_next() {
-            // One that was not answered in time is given up.
+            // Ignore attempts that timed out.
             let Ok(answer) = answered? else { continue };
             if let Answer::Message(_) = answer? {
                 return Err(LoadError::Ended("a wrong password was taken".to_owned()));
@@ -261,7 +256,8 @@ async fn guess(caller: &Caller, per_second: u32) -> Result<(), LoadError> {
     Ok(())
 }
 
-/// How many keys and values a range's response has. They are not looked into: that would take the processors that the server is measured on for longer than the server takes them.
+/// Counts the key-value pairs in a range response without decoding them. Decoding would take more time on the shared
+/// CPUs than the server needs to produce the response.
 fn count_pairs(mut message: Bytes) -> Result<usize, DecodeError> {
     let mut pairs = 0;
     while !message.is_empty() {

@@ -1,51 +1,49 @@
-//! gRPC's own layer above HTTP/2: five bytes in front of a message, and a status in the trailers.
+//! gRPC framing over HTTP/2: a five-byte message prefix, and a status in the trailers.
 //!
-//! Only what unary calls without compression need, which is all that the generator sends. What a server sends back is
-//! never trusted: everything that is not exactly one message and one status is [`Malformed`].
+//! Covers only uncompressed unary calls, which is all the generator sends. Responses are not trusted: anything other
+//! than exactly one message and one status is [`Malformed`].
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use http::HeaderMap;
 use prost::Message;
 
-/// Length of the prefix: a compression flag and the message's length in four bytes, big end first.
+/// Length of the prefix: a compression flag and a big-endian four-byte message length.
 pub const PREFIX_BYTES: usize = 5;
 
-/// A reply that does not follow the protocol.
+/// A reply that violates the gRPC protocol.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum Malformed {
-    /// Not even a whole prefix.
+    /// Shorter than the prefix.
     #[error("the reply ends after {0} bytes, inside the message prefix")]
     Short(usize),
     /// Compressed, although no compression was offered.
     #[error("the reply is compressed (flag {0}), which was not offered")]
     Compressed(u8),
-    /// The prefix announces another length than what follows it.
+    /// The length in the prefix differs from the length of the payload.
     #[error("the reply announces {announced} bytes and carries {carried}")]
     Length {
-        /// What the prefix says.
         announced: usize,
-        /// What follows the prefix.
         carried: usize,
     },
-    /// More bytes than any reply to the generator's requests can have.
+    /// Larger than any valid reply to the generator's requests.
     #[error("the reply has more than {0} bytes")]
     Endless(usize),
-    /// Neither trailers nor headers carry a readable `grpc-status`.
+    /// Neither the trailers nor the headers have a valid `grpc-status`.
     #[error("the reply carries no readable grpc-status")]
     NoStatus,
 }
 
-/// An error status that a server answered with.
+/// An error status returned by the server.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("status {code}: {message}")]
 pub struct Refusal {
     /// gRPC's status code, never 0.
     pub code: u32,
-    /// The text beside it, as it came.
+    /// The raw `grpc-message`.
     pub message: String,
 }
 
-/// The message with its prefix, ready to be sent.
+/// Encodes a message with its gRPC prefix.
 pub fn frame(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
     let mut framed = BytesMut::with_capacity(PREFIX_BYTES + length);
@@ -55,7 +53,7 @@ pub fn frame(message: &impl Message) -> Bytes {
     framed.freeze()
 }
 
-/// The one message of a unary reply, without its prefix.
+/// Validates and strips the prefix of a unary reply.
 pub fn unframe(mut body: Bytes) -> Result<Bytes, Malformed> {
     if body.len() < PREFIX_BYTES {
         return Err(Malformed::Short(body.len()));
@@ -71,7 +69,7 @@ pub fn unframe(mut body: Bytes) -> Result<Bytes, Malformed> {
     Ok(body)
 }
 
-/// What the status says: nothing if all is well.
+/// Parses the gRPC status. Returns `None` if it is OK.
 pub fn refusal(trailers: &HeaderMap) -> Result<Option<Refusal>, Malformed> {
     let status = trailers.get("grpc-status").ok_or(Malformed::NoStatus)?;
     if status.as_bytes() == b"0" {

@@ -1,4 +1,4 @@
-//! Puts in JSON over HTTP/1.1, as scripts and clients without gRPC send them.
+//! Generates JSON puts over HTTP/1.1, as sent by scripts and clients without gRPC.
 
 use std::io;
 use std::net::SocketAddr;
@@ -18,10 +18,10 @@ use super::requests::{Shape, key};
 use super::run::{Edge, LoadError};
 use super::window::{Measured, Window};
 
-/// The answer to a put is a header.
+/// A put response contains only a header.
 const ANSWER_BYTES_MAX: usize = 4096;
 
-/// Each client puts its share of the keys in turn, on a connection of its own, as fast as it is answered.
+/// Runs closed-loop clients. Each has its own connection and cycles through its share of the keys.
 pub async fn put(
     server: SocketAddr,
     (clients, shape): (usize, Shape),

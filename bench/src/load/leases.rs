@@ -1,4 +1,4 @@
-//! Runs over leases: many granted, and some kept alive as fast as the server answers.
+//! Lease workloads: bulk grants and closed-loop keep-alives.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -23,10 +23,10 @@ use super::window::{Measured, Window, all};
 const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 const LEASES: &str = "/etcdserverpb.Lease/LeaseLeases";
-/// The time to live of leases that are kept alive.
+/// TTL of the leases in the keep-alive workload.
 const KEPT_SECONDS: i64 = 600;
 
-/// Grants leases with the ids from 1 to `leases`, each client one after the other on a connection of its own.
+/// Grants leases with IDs 1 to `leases`. Each client sends one request at a time on its own connection.
 pub async fn grant(server: SocketAddr, clients: usize, leases: i64, seconds: i64) -> Result<Measured, LoadError> {
     let callers = connect(server, clients).await?;
     let (last, latency) = (Arc::new(AtomicI64::new(0)), Arc::new(Mutex::new(Latency::default())));
@@ -51,7 +51,7 @@ pub async fn grant(server: SocketAddr, clients: usize, leases: i64, seconds: i64
     Ok(Measured { elapsed: began.elapsed(), latency })
 }
 
-/// How many leases there are.
+/// Returns the number of leases on the server.
 pub async fn count(server: SocketAddr) -> Result<usize, LoadError> {
     let mut caller = Caller::connect(server).await?;
     match timeout(STALL, caller.ask(LEASES, &LeaseLeasesRequest {})).await.map_err(|_| LoadError::Stalled)?? {
@@ -60,7 +60,7 @@ pub async fn count(server: SocketAddr) -> Result<usize, LoadError> {
     }
 }
 
-/// Keeps one lease of each client alive, each on a stream and a connection of its own.
+/// Keeps one lease per client alive, each on its own stream and connection.
 pub async fn keep_alive(
     server: SocketAddr,
     clients: usize,

@@ -1,12 +1,17 @@
-//! The load generator: what to ask ([`requests`]), over which wire ([`client`], [`access`], [`framing`]), at which pace and for how
-//! long ([`mod@run`]), and what came of it ([`report`]).
+//! The load generator.
 //!
-//! What goes on beside a run works on threads of its own ([`background`]), so that it does not hold the clients up: watchers that count
-//! events ([`watchers`]) and disturbances ([`disturb`]). [`leases`] and the JSON [`gateway`] have runs of their own, in a [`window`]. [`users`] switches authentication on.
+//! - [`requests`]: request generation.
+//! - [`client`], [`access`], [`framing`]: the transport.
+//! - [`mod@run`]: pacing and duration of a run.
+//! - [`report`]: results.
+//! - [`background`]: dedicated threads, so that [`watchers`] and background loads ([`disturb`]) do not delay the
+//!   clients.
+//! - [`leases`], [`gateway`]: lease and JSON workloads with their own loops, measured in a [`window`].
+//! - [`users`]: enables authentication.
 //!
-//! It shares the machine with the server it measures, so it does as little as possible per request: the bytes of a
-//! request are prepared once and only the key in them changes, and no gRPC library stands between it and HTTP/2. Run
-//! it on a current-thread runtime; then its tasks hand over without waking other threads.
+//! The generator shares the machine with the server, so it does minimal work per request: requests are encoded once and
+//! only the key changes, and it uses HTTP/2 without a gRPC library. Run it on a current-thread runtime, where switching
+//! tasks wakes no other thread.
 
 pub mod access;
 pub mod background;

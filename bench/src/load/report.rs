@@ -1,7 +1,7 @@
-//! What came of a run: how many requests, in which time, and how long each took.
+//! The results of a run: request count, elapsed time and latency distribution.
 //!
-//! Latencies are kept in a histogram of three significant digits, so that merging the parts of a run loses nothing and
-//! a run of any length takes the same memory.
+//! Latencies are kept in a histogram with three significant digits, so merging is lossless and memory use does not grow
+//! with the length of the run.
 
 use std::time::Duration;
 
@@ -9,9 +9,9 @@ use hdrhistogram::Histogram;
 
 use super::requests::Rpc;
 
-/// The finest latency told apart; no call over a socket is shorter.
+/// Histogram resolution. No call over a socket is faster.
 const LATENCY_NANOS_MIN: u64 = 100;
-/// Longer ones count as this long. A run stalls (and fails) before.
+/// Longer latencies are clamped to this. A run fails as stalled before reaching it.
 const LATENCY_NANOS_MAX: u64 = 120_000_000_000;
 const SIGNIFICANT_DIGITS: u8 = 3;
 
@@ -30,23 +30,21 @@ impl Default for Latency {
 }
 
 impl Latency {
-    /// Adds one request.
     pub fn record(&mut self, latency: Duration) {
         self.histogram.saturating_record(u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX));
     }
 
-    /// Adds all requests of another distribution.
     pub fn merge(&mut self, other: &Self) {
         self.histogram.add(&other.histogram).expect("all distributions have the same bounds");
     }
 
-    /// The latency that the given part of all requests did not exceed; 0.5 is the median.
+    /// The latency at the given quantile; 0.5 is the median.
     pub fn quantile(&self, part: f64) -> Duration {
         assert!((0.0..=1.0).contains(&part));
         Duration::from_nanos(self.histogram.value_at_quantile(part))
     }
 
-    /// How many requests it holds.
+    /// The number of recorded requests.
     pub fn requests(&self) -> u64 {
         self.histogram.len()
     }
@@ -55,20 +53,19 @@ impl Latency {
 /// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// How long was measured.
+    /// Length of the measurement window.
     pub elapsed: Duration,
-    /// Latencies of the requests that ended while it was measured, with a good status.
+    /// Latencies of the requests that completed with an OK status during the window.
     pub latency: Latency,
-    /// The same, by method, in the order of [`Rpc::ALL`].
+    /// The same latencies by method, in the order of [`Rpc::ALL`].
     pub by_rpc: [Latency; Rpc::ALL.len()],
-    /// Requests answered in the whole run, with whatever status.
+    /// Requests completed in the whole run, with any status.
     pub answered: u64,
-    /// Requests with an error status, of the whole run.
+    /// Requests that got an error status in the whole run.
     pub refused: u64,
 }
 
 impl Report {
-    /// The report on a run that took so long.
     pub fn new(elapsed: Duration, by_rpc: [Latency; Rpc::ALL.len()], answered: u64, refused: u64) -> Self {
         let mut latency = Latency::default();
         by_rpc.iter().for_each(|part| latency.merge(part));
@@ -80,12 +77,12 @@ impl Report {
         &self.by_rpc[rpc as usize]
     }
 
-    /// Requests answered while it was measured.
+    /// Successful requests during the measurement window.
     pub fn requests(&self) -> u64 {
         self.latency.requests()
     }
 
-    /// Requests answered per second.
+    /// Successful requests per second.
     pub fn per_second(&self) -> f64 {
         self.requests() as f64 / self.elapsed.as_secs_f64()
     }

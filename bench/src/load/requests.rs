@@ -1,8 +1,8 @@
-//! What the generator asks for: request templates encoded once, with only the key changing from one to the next.
+//! Generates requests from templates that are encoded once; only the key changes between requests.
 //!
-//! Which key an operation touches, and whether it reads or writes in a mixed load, follows from the seed and the
-//! operation's number alone. So two servers under the same shape are asked for the same things, whatever their speed
-//! and however the clients interleave.
+//! An operation's key, and whether it reads or writes in a mixed workload, depend only on the seed and the operation
+//! number. Two servers therefore get the same requests for the same shape, regardless of their speed and of how the
+//! clients interleave.
 
 use bytes::{Bytes, BytesMut};
 use detcd_proto::etcdserverpb::{
@@ -16,16 +16,15 @@ use super::stamp::{self, STAMP_BYTES};
 
 /// Length of every key.
 pub const KEY_BYTES: usize = 16;
-/// Most keys that the digits of a key can tell apart.
+/// Number of distinct keys that fit in a key's ten digits.
 pub const KEYS_MAX: u64 = 10_000_000_000;
 
-/// Every key begins so.
 pub const KEY_PREFIX: &[u8] = b"bench/";
-/// The end of the range of all keys.
+/// The `range_end` that covers all keys.
 pub const KEY_PREFIX_END: &[u8] = b"bench0";
 const KEY_ZERO: &[u8; KEY_BYTES] = b"bench/0000000000";
 const KEY_DIGITS_AT: usize = 6;
-/// Stands for the key while a template is encoded. Nothing else in a template holds sixteen such bytes in a row.
+/// Placeholder for the key in an encoded template. This byte sequence occurs nowhere else in a template.
 const KEY_MARK: &[u8; KEY_BYTES] = &[0xff; KEY_BYTES];
 
 /// A method of the KV service.
@@ -40,7 +39,6 @@ pub enum Rpc {
 }
 
 impl Rpc {
-    /// All of them.
     pub const ALL: [Self; 3] = [Self::Put, Self::Range, Self::Txn];
 
     /// The path of the method's URI.
@@ -53,82 +51,77 @@ impl Rpc {
     }
 }
 
-/// One request, framed.
+/// A framed request.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Request {
-    /// The method to call.
     pub rpc: Rpc,
     /// The message with gRPC's prefix.
     pub body: Bytes,
 }
 
-/// What a run is made of.
+/// The kind of operations in a run.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Workload {
-    /// Writes of one key each.
+    /// Single-key puts.
     Put,
-    /// The same, with the time of their making at the start of the value ([`super::stamp`]).
+    /// Single-key puts whose value starts with a creation timestamp ([`super::stamp`]).
     StampedPut,
-    /// Reads of one key each, confirmed by the quorum.
+    /// Linearizable single-key reads.
     LinearizableRange,
-    /// Reads of one key each from the member's own state.
+    /// Serializable single-key reads, served from the member's local state.
     SerializableRange,
-    /// A compare of the key's modification revision, and a put of it.
+    /// A transaction that compares a key's mod revision and then puts the key.
     Txn,
     /// Linearizable reads and puts.
     Mixed {
-        /// How many of a hundred operations read.
         reads_percent: u64,
     },
 }
 
-/// In which order keys are taken from the key space.
+/// The order in which keys are picked from the key space.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum KeyOrder {
-    /// One after the other, and again from the first.
+    /// In order, wrapping around at the end.
     Sequential,
-    /// Drawn from the seed.
+    /// Pseudo-random, derived from the seed.
     Random,
 }
 
-/// Everything that decides the requests of a run.
+/// The parameters that fully determine a run's requests.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Shape {
-    /// The kinds of operations.
     pub workload: Workload,
-    /// How keys are chosen.
     pub key_order: KeyOrder,
-    /// How many keys there are to choose from, 1 to [`KEYS_MAX`].
+    /// Size of the key space, 1 to [`KEYS_MAX`].
     pub keys: u64,
     /// Length of the values that are put.
     pub value_bytes: usize,
-    /// Where chance comes from.
+    /// Seeds the choice of keys and operations.
     pub seed: u64,
 }
 
-/// A reply that is well-formed and does not answer the request.
+/// A correctly framed reply that is wrong for the request.
 #[derive(Debug, thiserror::Error)]
 pub enum WrongReply {
-    /// The message does not decode.
     #[error("the reply does not decode: {0}")]
     Undecodable(#[from] prost::DecodeError),
-    /// A reply without the header that every reply has.
+    /// The mandatory response header is missing.
     #[error("the reply to a put has no header")]
     NoHeader,
-    /// A range that did not find its key with a value of the expected length.
+    /// A range did not return exactly one key with a value of the expected length.
     #[error("the range found {found} keys instead of one with a value of {value_bytes} bytes")]
     NotFound {
-        /// How many keys came.
+        /// Number of keys returned.
         found: usize,
-        /// The length that the value should have had.
+        /// Expected value length.
         value_bytes: usize,
     },
-    /// A transaction whose comparison, which always holds, was answered with no.
+    /// A transaction's always-true compare was reported as false.
     #[error("the transaction's comparison failed")]
     NotSucceeded,
 }
 
-/// The source of a run's requests.
+/// Generates the requests of a run.
 #[derive(Clone, Debug)]
 pub struct Requests {
     shape: Shape,
@@ -149,7 +142,7 @@ impl Requests {
         let put = PutRequest { key: key(), value: value(shape.value_bytes).into(), ..PutRequest::default() };
         let txn = TxnRequest {
             compare: vec![Compare {
-                // Always true, but the server cannot know before it has looked the key up.
+                // Always true, but the server must look up the key to find out.
                 result: compare::CompareResult::Less as i32,
                 target: compare::CompareTarget::Mod as i32,
                 target_union: Some(compare::TargetUnion::ModRevision(1 << 62)),
@@ -167,7 +160,7 @@ impl Requests {
         }
     }
 
-    /// The request of an operation, by the operation's number.
+    /// Returns the request for operation number `op`.
     pub fn draw(&self, op: u64) -> Request {
         let chance = scramble(self.shape.seed, op);
         let number = match self.shape.key_order {
@@ -185,7 +178,7 @@ impl Requests {
         template.with_key(&key(number))
     }
 
-    /// A put that tells when it was made. The value is the last thing in the message.
+    /// Builds a put whose value starts with the current timestamp. Relies on the value being the last field encoded.
     fn stamped(&self, key: &[u8; KEY_BYTES]) -> Request {
         let Request { rpc, body } = self.put.with_key(key);
         let mut body = BytesMut::from(body);
@@ -194,7 +187,8 @@ impl Requests {
         Request { rpc, body: body.freeze() }
     }
 
-    /// Whether the reply answers the request. Keys that are read must have been put by a run of the same value length.
+    /// Checks that the reply is valid for the request. Keys being read must have been written with the same value
+    /// length.
     pub fn verify(&self, rpc: Rpc, message: Bytes) -> Result<(), WrongReply> {
         match rpc {
             Rpc::Put => match PutResponse::decode(message)?.header {
@@ -217,7 +211,7 @@ impl Requests {
     }
 }
 
-/// A request's bytes and the places in them where the key stands.
+/// An encoded request and the offsets of the key within it.
 #[derive(Clone, Debug)]
 struct Template {
     rpc: Rpc,
@@ -242,7 +236,7 @@ impl Template {
     }
 }
 
-/// The key of a number.
+/// Formats the key with the given number.
 pub fn key(mut number: u64) -> [u8; KEY_BYTES] {
     assert!(number < KEYS_MAX);
     let mut key = *KEY_ZERO;
@@ -258,7 +252,7 @@ fn value(bytes: usize) -> Vec<u8> {
     (0..bytes as u64).map(|at| b'a' + (scramble(0, at) % 26) as u8).collect()
 }
 
-/// A number that depends on every bit of both (the finishing steps of SplitMix64).
+/// Hashes both inputs with the SplitMix64 finalizer.
 fn scramble(seed: u64, number: u64) -> u64 {
     let mut mixed = seed.wrapping_add(number.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15));
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

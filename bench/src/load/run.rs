@@ -1,11 +1,11 @@
-//! One run: clients over connections, at a pace, for a span.
+//! Runs a load: a number of clients over shared connections, at a given pace, for a given span.
 //!
-//! In a closed loop each client asks again as soon as it is answered, which finds the highest throughput. At a scheduled
-//! pace the operations have start times of their own and a latency counts from there, so that a server which stops for
-//! a second is charged for everybody who would have asked in that second (no coordinated omission).
+//! In a closed loop, each client sends its next request as soon as it gets a response, which measures peak throughput.
+//! At a scheduled pace, each operation has a start time and its latency counts from there. A server that stalls for a
+//! second is then charged for every request due in that second (no coordinated omission).
 //!
-//! A request counts if its answer arrives inside the measured window. A run that a server did not survive, in which it
-//! refused more than was allowed, or in which its replies did not answer the requests, ends with an error.
+//! A request counts if its response arrives inside the measurement window. A run fails if the server dies, returns more
+//! errors than allowed, or sends wrong replies.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -23,121 +23,114 @@ use super::framing::Refusal;
 use super::report::{Latency, Report};
 use super::requests::{KEYS_MAX, Requests, Rpc, Shape, WrongReply};
 
-/// Clients share this many histograms: few enough to stay in the cache, enough that threads seldom meet.
+/// Number of histograms the clients share: few enough to stay in the CPU cache, enough to keep contention low.
 const SHARDS: usize = 4;
-/// A run in which nothing is answered for this long is over.
+/// A run fails if no response arrives for this long.
 pub(super) const STALL: Duration = Duration::from_secs(15);
 const CLIENTS_MAX: usize = 100_000;
 const VALUE_BYTES_MAX: usize = 1 << 20;
 
-/// What to run.
+/// The parameters of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
-    /// The client ports that connections take turns on; one server stands there three times.
+    /// Client addresses, assigned to connections round-robin. A single server is listed three times.
     pub servers: [SocketAddr; 3],
-    /// How many requests are under way at most; each client has one.
+    /// Number of clients. Each has at most one request in flight.
     pub clients: usize,
-    /// The TCP connections that the clients are spread over.
+    /// Number of TCP connections that the clients are spread over.
     pub connections: usize,
-    /// What is asked.
     pub shape: Shape,
-    /// For how long.
     pub span: Span,
-    /// How fast.
     pub pace: Pace,
-    /// Error statuses to put up with before the run fails.
+    /// Number of error statuses tolerated before the run fails.
     pub refusals_allowed: u64,
 }
 
-/// For how long a run lasts.
+/// The length of a run.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Span {
-    /// For a time, the first part of which is not measured.
+    /// A warm-up followed by a measurement window.
     Window {
-        /// The part that is not measured.
         warm_up: Duration,
-        /// The part that is.
         measured: Duration,
     },
-    /// For a number of operations, all measured.
+    /// A fixed number of operations, all measured.
     Count(u64),
 }
 
-/// How fast the clients ask.
+/// The rate at which clients send requests.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Pace {
-    /// As soon as they are answered.
+    /// Each client sends its next request as soon as it gets a response.
     Closed,
-    /// By a clock, all clients together.
+    /// A fixed total rate across all clients.
     Scheduled {
-        /// Operations that start per second.
         per_second: u64,
     },
 }
 
-/// The ends of the measured part.
+/// The start or end of the measurement window.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Edge {
-    /// It begins now.
+    /// The window is about to open.
     Opened,
-    /// It has just ended.
+    /// The window has just closed.
     Closed,
 }
 
-/// Why a run has no result.
+/// The reason a run failed.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
-    /// The plan makes no sense.
+    /// The plan is invalid.
     #[error("{0}")]
     Plan(&'static str),
-    /// The server could not be spoken with, or no longer.
+    /// The connection could not be opened, or broke.
     #[error(transparent)]
     Call(#[from] CallError),
-    /// The server answered something else than it was asked.
+    /// The reply is wrong for the request.
     #[error(transparent)]
     Wrong(#[from] WrongReply),
-    /// The server refused more than was allowed.
+    /// The server returned more error statuses than allowed.
     #[error("{count} requests were refused, the last with {refusal}")]
     Refused {
-        /// How many by then.
+        /// Number of error statuses so far.
         count: u64,
-        /// One of them.
+        /// The most recent one.
         refusal: Refusal,
     },
-    /// Nothing was answered for a long time.
+    /// No response arrived within the stall timeout.
     #[error("no request was answered for {} seconds", STALL.as_secs())]
     Stalled,
-    /// Nothing was answered in the measured window.
+    /// No request succeeded in the measurement window.
     #[error("no request was answered in the measured time")]
     NothingDone,
-    /// The server does not have the method.
+    /// The server does not implement the method.
     #[error("not served: {0}")]
     NotServed(Refusal),
-    /// A stream that should have gone on has ended.
+    /// A stream ended early, or another step had an unexpected result.
     #[error("a stream ended: {0}")]
     Ended(String),
-    /// Watchers were told of something else than what was written.
+    /// The number of events received does not match the number of puts.
     #[error("{told} events for {written} that were due")]
     Events {
-        /// What the watchers got.
         told: u64,
-        /// What they should have got.
         written: u64,
     },
-    /// No thread, or no runtime for it.
+    /// A background thread or its runtime could not be started.
     #[error("a thread: {0}")]
     Thread(std::io::Error),
-    /// A client's task ended by itself.
+    /// A client task panicked or was cancelled.
     #[error("a client stopped: {0}")]
     Client(#[from] JoinError),
 }
 
-/// Runs the plan in the clear, for nobody. `on_edge` is called where the measured part begins and ends, to read other clocks.
+/// Runs the plan with anonymous plaintext clients. `on_edge` is called when the measurement window opens and closes, so
+/// the caller can read other clocks.
 pub async fn run(plan: &Plan, on_edge: impl FnMut(Edge)) -> Result<Report, LoadError> {
     run_as(plan, &Access::default(), on_edge).await
 }
 
-/// The same by another way in.
+/// Runs the plan with the given TLS settings and token.
 pub async fn run_as(plan: &Plan, access: &Access, mut on_edge: impl FnMut(Edge)) -> Result<Report, LoadError> {
     plan.check()?;
     let callers = connect(plan, access).await?;
@@ -199,11 +192,11 @@ enum Phase {
     Closed,
 }
 
-/// What the clients of a run share.
+/// State shared by the clients of a run.
 struct Work {
     requests: Requests,
     pace: Pace,
-    /// Operations have numbers from 0 to just below this.
+    /// Exclusive upper bound of operation numbers.
     ops_max: u64,
     refusals_allowed: u64,
     /// The start time of operation 0 at a scheduled pace.
@@ -212,7 +205,7 @@ struct Work {
     answered: AtomicU64,
     refused: AtomicU64,
     phase: AtomicU8,
-    /// Wakes clients that wait for their turn when the window closes.
+    /// When the window closes, wakes clients that are waiting for their scheduled start.
     closed: watch::Sender<bool>,
     latencies: [Mutex<[Latency; Rpc::ALL.len()]>; SHARDS],
 }
@@ -246,7 +239,7 @@ impl Work {
         self.phase.load(Ordering::Acquire) == phase as u8
     }
 
-    /// The next operation's number, until there is none.
+    /// Claims the next operation number, or returns `None` when the run is over.
     fn take_op(&self) -> Option<u64> {
         if self.is_in(Phase::Closed) {
             return None;
@@ -255,9 +248,10 @@ impl Work {
         (op < self.ops_max).then_some(op)
     }
 
-    /// Waits for the operation's turn and tells from when its latency counts: from its scheduled start if its client
-    /// was still busy then, which is the server's doing; from now if only the timer was late. Nothing if the window
-    /// closed meanwhile.
+    /// Waits for the operation's scheduled start and returns the instant from which its latency counts.
+    ///
+    /// That is the scheduled start if the client was still busy then, because the server caused the delay. It is the
+    /// current time if only the timer was late. Returns `None` if the window closes first.
     async fn start(&self, op: u64, closed: &mut watch::Receiver<bool>) -> Option<Instant> {
         let Pace::Scheduled { per_second } = self.pace else { return Some(Instant::now()) };
         let after = u128::from(op) * 1_000_000_000 / u128::from(per_second);
@@ -296,7 +290,7 @@ impl Work {
     }
 }
 
-/// Opens the connections, one after the other.
+/// Opens the connections sequentially.
 async fn connect(plan: &Plan, access: &Access) -> Result<Vec<Caller>, CallError> {
     let mut callers = Vec::with_capacity(plan.connections);
     for server in plan.servers.into_iter().cycle().take(plan.connections) {
@@ -305,7 +299,7 @@ async fn connect(plan: &Plan, access: &Access) -> Result<Vec<Caller>, CallError>
     Ok(callers)
 }
 
-/// One client: the next operation, its answer, and again. The first answer to each method is looked into.
+/// One client's request loop. Only the first response of each method is verified.
 async fn drive(mut caller: Caller, work: Arc<Work>, shard: usize) -> Result<(), LoadError> {
     let mut closed = work.closed.subscribe();
     let mut verified: Vec<Rpc> = Vec::new();
@@ -331,14 +325,14 @@ async fn drive(mut caller: Caller, work: Arc<Work>, shard: usize) -> Result<(), 
 
 async fn until_closed(closed: &mut watch::Receiver<bool>) {
     while !*closed.borrow_and_update() {
-        // The sender lives as long as the work that the waiting client holds.
+        // The sender is part of the shared state that the waiting client holds.
         closed.changed().await.expect("the run is not over while a client takes part in it");
     }
 }
 
 type Clients = JoinSet<Result<(), LoadError>>;
 
-/// Lets time pass while the clients work. Ends early with the first failure.
+/// Lets the clients run for `time`. Returns early on the first failure.
 async fn pass(clients: &mut Clients, time: Duration) -> Result<(), LoadError> {
     tokio::select! {
         () = sleep(time) => Ok(()),
@@ -349,7 +343,7 @@ async fn pass(clients: &mut Clients, time: Duration) -> Result<(), LoadError> {
     }
 }
 
-/// Waits for the clients as long as some of them are still answered.
+/// Waits for all clients to finish. Fails if responses stop arriving.
 async fn finish(clients: &mut Clients, work: &Work) -> Result<(), LoadError> {
     let mut ended = pin!(all_ended(clients));
     loop {

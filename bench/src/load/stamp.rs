@@ -1,20 +1,20 @@
-//! The time of a put's making, carried in its value to whoever is told of it.
+//! Timestamps embedded in put values, used to measure the latency from a put to its watch event.
 //!
-//! Counted by the machine's monotonic clock, which all threads and processes of a machine share; a stamp means nothing elsewhere.
+//! They come from the monotonic clock, which all threads and processes on a machine share. They are meaningless on
+//! another machine.
 
 use std::time::Duration;
 
 use nix::time::ClockId;
 
-/// Length of a stamp.
 pub const STAMP_BYTES: usize = 8;
 
-/// The stamp of now.
+/// The current time, encoded.
 pub fn now() -> [u8; STAMP_BYTES] {
     nanos().to_be_bytes()
 }
 
-/// How long ago the stamp at the start of the value was made. Nothing if there is none, or one from the future.
+/// Time elapsed since the timestamp at the start of `value`. Returns `None` if it is missing or in the future.
 pub fn age(value: &[u8]) -> Option<Duration> {
     let stamp = value.first_chunk::<STAMP_BYTES>()?;
     nanos().checked_sub(u64::from_be_bytes(*stamp)).map(Duration::from_nanos)

@@ -1,6 +1,7 @@
-//! A call whose messages come and go one by one: watches, keep-alives, snapshots, and whatever else is not measured itself.
+//! Streaming gRPC calls, used for watches, keep-alives, snapshots and unmeasured unary calls.
 //!
-//! Reading is what grants the server room to send. A [`Call`] that is kept and not read is a client that is stuck.
+//! Reading releases flow-control capacity to the server, so a [`Call`] that is held but not read simulates a stuck
+//! client.
 
 use bytes::{Buf, Bytes, BytesMut};
 use h2::client::ResponseFuture;
@@ -11,19 +12,19 @@ use prost::Message;
 use super::client::CallError;
 use super::framing::{Malformed, PREFIX_BYTES, Refusal, frame, refusal};
 
-/// The longest message that is taken; the largest that is asked for has 10 MB.
+/// Maximum accepted message size. The largest message requested is 10 MB.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// What a call brings next.
+/// The next item of a response stream.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Next {
     /// A message, not yet decoded.
     Message(Bytes),
-    /// Its end, well or with an error status.
+    /// The end of the stream, with its error status if there is one.
     Ended(Option<Refusal>),
 }
 
-/// A call under way. Dropping it cancels it.
+/// An in-flight call. Dropping it cancels the call.
 #[derive(Debug)]
 pub struct Call {
     upload: SendStream<Bytes>,
@@ -33,7 +34,7 @@ pub struct Call {
 
 #[derive(Debug)]
 enum Download {
-    /// Some servers answer only after the first message.
+    /// Some servers send response headers only after the first request message.
     Awaited(ResponseFuture),
     Open(RecvStream, HeaderMap),
 }
@@ -43,17 +44,17 @@ impl Call {
         Self { upload, download: Download::Awaited(response), pieces: Pieces::default() }
     }
 
-    /// Sends a message. It waits in memory while the server grants no room.
+    /// Sends a message. It is buffered in memory while the flow-control window is full.
     pub fn send(&mut self, message: &impl Message) -> Result<(), CallError> {
         Ok(self.upload.send_data(frame(message), false)?)
     }
 
-    /// Tells that nothing more will be sent.
+    /// Half-closes the call: no more messages will be sent.
     pub fn close(&mut self) -> Result<(), CallError> {
         Ok(self.upload.send_data(Bytes::new(), true)?)
     }
 
-    /// Waits for the next message, or the end.
+    /// Waits for the next message or the end of the stream.
     pub async fn next(&mut self) -> Result<Next, CallError> {
         loop {
             if let Some(message) = self.pieces.take()? {
@@ -73,7 +74,7 @@ impl Call {
         }
     }
 
-    /// Takes everything up to the end and keeps none of it. Answers how many bytes that were, and the error status.
+    /// Reads and discards the rest of the response. Returns the byte count and the error status, if any.
     pub async fn pass_over(&mut self) -> Result<(u64, Option<Refusal>), CallError> {
         let ((body, headers), mut bytes) = (self.download().await?, 0);
         while let Some(chunk) = body.data().await.transpose()? {
@@ -98,7 +99,7 @@ impl Call {
     }
 }
 
-/// Messages as they are put together from chunks.
+/// Reassembles gRPC messages from HTTP/2 data chunks.
 #[derive(Debug, Default)]
 struct Pieces {
     bytes: BytesMut,
@@ -109,7 +110,7 @@ impl Pieces {
         self.bytes.extend_from_slice(chunk);
     }
 
-    /// The first message, if it is whole.
+    /// Removes and returns the first message, if it is complete.
     fn take(&mut self) -> Result<Option<Bytes>, Malformed> {
         let Some((prefix, rest)) = self.bytes.split_first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
         let [compressed, length @ ..] = *prefix;
@@ -129,7 +130,7 @@ impl Pieces {
         Ok(Some(self.bytes.split_to(length).freeze()))
     }
 
-    /// Nothing may be left of a message at the end.
+    /// Fails if a partial message remains at the end of the stream.
     fn check_empty(&self) -> Result<(), Malformed> {
         if self.bytes.is_empty() { Ok(()) } else { Err(Malformed::Short(self.bytes.len())) }
     }

@@ -1,4 +1,4 @@
-//! Tenants of a server: the generator's keys belong to nine quiet ones, and a tenth writes as fast as it can.
+//! Multi-tenant load: the generator's keys belong to nine quiet tenants, and a tenth writes as fast as it can.
 
 use std::net::SocketAddr;
 
@@ -9,22 +9,22 @@ use super::client::{Answer, Caller};
 use super::requests::{Rpc, key};
 use super::run::LoadError;
 
-/// Requests a second that the noisy one may have.
+/// The noisy tenant's rate limit, in requests per second.
 pub const NOISY_RATE: u64 = 500;
 const NOISY_PREFIX: &str = "noisy/";
 const QUIET_TENANTS: u64 = 9;
 
-/// The most keys, of so many, that nine prefixes share evenly.
+/// The largest key count, up to `keys`, that divides evenly among the nine prefixes.
 pub fn quiet_keys(keys: u64) -> u64 {
     QUIET_TENANTS * 10_u64.pow(digits(keys))
 }
 
-/// Behind the prefix of a quiet one.
+/// Number of key digits after a quiet tenant's prefix.
 fn digits(keys: u64) -> u32 {
     (keys / QUIET_TENANTS).max(1).ilog10()
 }
 
-/// Sets the quotas. Those of the quiet ones are never reached. To an etcd they are keys like any other.
+/// Sets the quotas. The quiet tenants never reach theirs. etcd treats quota keys as ordinary keys.
 pub async fn set_quotas(server: SocketAddr, keys: u64) -> Result<(), LoadError> {
     let (mut caller, digits) = (Caller::connect(server).await?, digits(keys));
     let quiet = (0..QUIET_TENANTS).map(|tenant| {
@@ -42,7 +42,7 @@ pub async fn set_quotas(server: SocketAddr, keys: u64) -> Result<(), LoadError> 
     Ok(())
 }
 
-/// Each client puts again as soon as it is answered or refused.
+/// Runs closed-loop puts for the noisy tenant, ignoring error statuses.
 pub(super) async fn flood(caller: &Caller, clients: usize) -> Result<(), LoadError> {
     let mut putting = JoinSet::<Result<(), LoadError>>::new();
     for client in 0..clients {

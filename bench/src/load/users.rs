@@ -1,4 +1,4 @@
-//! Users of a server: authentication is switched on, and clients get tokens.
+//! Enables authentication on a server and obtains tokens for clients.
 
 use std::net::SocketAddr;
 
@@ -16,15 +16,14 @@ use super::client::{Answer, Caller};
 use super::requests::{KEY_PREFIX, KEY_PREFIX_END, WrongReply};
 use super::run::LoadError;
 
-/// The method that checks a password.
 pub(super) const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 
-/// Who may do everything, and who may read and write the generator's keys.
+/// `ROOT` has all permissions; `USER` can read and write the generator's keys.
 const ROOT: &str = "root";
 pub(super) const USER: &str = "bench";
 const PASSWORD: &str = "secret";
 
-/// Switches authentication on, on a server that has no users yet. Answers how the user of the generator's keys gets in.
+/// Enables authentication on a server that has no users yet. Returns client settings with the benchmark user's token.
 pub async fn guard(server: SocketAddr, access: &Access) -> Result<Access, LoadError> {
     let mut caller = Caller::connect_as(server, access).await?;
     let permission =

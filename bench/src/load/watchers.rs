@@ -1,6 +1,6 @@
-//! Many watchers at once: opened, followed and counted on a thread of their own.
+//! Opens many watchers on a dedicated thread and counts their events.
 //!
-//! Nothing may be missing: after a run, the events that came must be exactly as many as were due.
+//! Invariant: after a run, the number of events received equals the number expected.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,34 +25,31 @@ use super::stamp;
 use super::stream::{Call, Next};
 
 pub(super) const WATCH: &str = "/etcdserverpb.Watch/Watch";
-/// How often it is looked whether all events are there.
+/// Interval for polling whether all events have arrived.
 const LOOK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// What the watchers watch.
+/// The keys that each watcher watches.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Aim {
-    /// Each of them all keys.
     AllKeys,
-    /// Each of them the key of its number.
+    /// Watcher `n` watches key number `n`.
     OwnKey,
 }
 
-/// Which watchers there are.
+/// The number and layout of the watchers.
 #[derive(Clone, Copy, Debug)]
 pub struct FleetPlan {
-    /// The server's client port.
+    /// The server's client address.
     pub server: SocketAddr,
     /// TCP connections; the streams are spread over them.
     pub connections: usize,
     /// Watch streams; the watchers are spread over them.
     pub streams: usize,
-    /// Watchers.
     pub watchers: usize,
-    /// What they watch.
     pub aim: Aim,
 }
 
-/// The watchers at work.
+/// A set of running watchers.
 #[derive(Debug)]
 pub struct Fleet {
     plan: FleetPlan,
@@ -60,7 +57,7 @@ pub struct Fleet {
     thread: BackgroundWork,
 }
 
-/// What the watchers were told.
+/// Count and latencies of the events received.
 #[derive(Debug, Default)]
 struct Seen {
     events: AtomicU64,
@@ -78,22 +75,22 @@ impl Fleet {
         Ok(Self { plan, seen, thread })
     }
 
-    /// From now on, or no longer, the time from a put's making to its event is recorded.
+    /// Starts or stops recording the latency from a put's creation to its event.
     pub fn record(&self, is_measured: bool) {
         self.seen.is_measured.store(is_measured, Ordering::Release);
     }
 
-    /// Events so far.
+    /// Number of events received so far.
     pub fn events(&self) -> u64 {
         self.seen.events.load(Ordering::Acquire)
     }
 
-    /// Times from the making of a put to its events, of those recorded.
+    /// The recorded put-to-event latencies.
     pub fn latency(&self) -> Latency {
         self.seen.latency.lock().expect("recording does not panic").clone()
     }
 
-    /// Waits until the watchers were told of so many puts, and ends them.
+    /// Waits for the events of `puts` puts, stops the watchers, and checks the event count.
     pub async fn finish(self, puts: u64) -> Result<(), LoadError> {
         let written = puts * if self.plan.aim == Aim::AllKeys { self.plan.watchers as u64 } else { 1 };
         let (mut told, mut since) = (self.events(), Instant::now());
@@ -120,13 +117,13 @@ impl Seen {
     }
 }
 
-/// A request for a watcher of the keys from `key` to `end` that starts at a revision (0 means now).
+/// Builds a request to watch the keys from `key` to `end`. A `start_revision` of 0 means now.
 pub(super) fn create(key: Bytes, end: Bytes, start_revision: i64) -> WatchRequest {
     let create = WatchCreateRequest { key, range_end: end, start_revision, ..WatchCreateRequest::default() };
     WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
 }
 
-/// The next answer of a watch stream that is to go on.
+/// Reads the next watch response. Fails if the stream ends or a watcher is cancelled.
 pub(super) async fn next(call: &mut Call) -> Result<WatchResponse, LoadError> {
     let message = match call.next().await? {
         Next::Message(message) => message,

@@ -1,4 +1,4 @@
-//! Clients with loops of their own, measured for a while after a warm-up.
+//! A measurement window, preceded by a warm-up, for clients that run their own request loops.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex};
@@ -13,16 +13,15 @@ use super::run::{Edge, LoadError, STALL};
 const MEASURED: u8 = 1;
 const CLOSED: u8 = 2;
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Measured {
-    /// How long was measured.
+    /// Length of the measurement window.
     pub elapsed: Duration,
-    /// How long each answer took.
     pub latency: Latency,
 }
 
-/// What the clients of a run share. It begins with the warm-up.
+/// State shared by the clients of a run. Starts in the warm-up phase.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Window {
     phase: Arc<AtomicU8>,
@@ -30,12 +29,12 @@ pub(super) struct Window {
 }
 
 impl Window {
-    /// Whether clients are to stop.
+    /// Whether clients should stop.
     pub(super) fn is_closed(&self) -> bool {
         self.phase.load(Ordering::Acquire) == CLOSED
     }
 
-    /// What was asked then is answered now.
+    /// Records the latency of a request that has just completed, if the window is open.
     pub(super) fn answered(&self, asked: Instant) {
         if self.phase.load(Ordering::Acquire) == MEASURED {
             self.latency.lock().expect("recording does not panic").record(asked.elapsed());
@@ -63,7 +62,7 @@ impl Window {
     }
 }
 
-/// Waits for all clients, or the first that fails.
+/// Waits for all clients, returning early on the first failure.
 pub(super) async fn all(mut clients: JoinSet<Result<(), LoadError>>) -> Result<(), LoadError> {
     while let Some(ended) = clients.join_next().await {
         ended??;

@@ -1,4 +1,4 @@
-//! Scenes on a store that is already full: what it takes up, how fast it starts, and what disturbs it.
+//! Scenarios on a preloaded store: memory and disk usage, restart time, and latency under background load.
 
 use std::time::Duration;
 
@@ -12,14 +12,14 @@ use crate::load::requests::Rpc;
 use crate::load::{Access, Edge, Latency, LoadError, Pace, Plan, Span, run_as, tenants, users};
 use crate::table::server::{Kind, Server};
 
-/// What a large range reads.
+/// Size of a large range's result.
 const LARGE_RANGE_BYTES: u64 = 10_000_000;
 const MEGA: f64 = 1e6;
-/// A disturbance that has not come to its end after so many windows is measured up to there.
+/// If a background load has not completed after this many windows, the measurement stops there.
 const WINDOWS_MAX: u32 = 12;
 
 impl ScenarioRunner<'_> {
-    /// Memory and disk of the filled store, and a restart.
+    /// Measures memory and disk usage of a preloaded store, and its restart time.
     pub(super) async fn filled(&mut self, kind: Kind, contents: Contents) -> Result<Vec<f64>, ScenarioError> {
         let (program, parent) = (self.program(kind).clone(), self.options.directory.clone());
         let dataset = self.dataset(kind, contents).await?;
@@ -32,7 +32,8 @@ impl ScenarioRunner<'_> {
         Ok(vec![mega(filled), mega(restarted), mega(disk), mega(store), took.as_secs_f64()])
     }
 
-    /// Requests at half of etcd's capacity: in quiet, then while something disturbs. All that were due count, however late.
+    /// Measures latency at half of etcd's capacity, first without and then with a background load. Every scheduled
+    /// request counts, however late it completes.
     pub(super) async fn disturbed(&mut self, kind: Kind, trouble: Background) -> Result<Vec<f64>, ScenarioError> {
         let rate = self.mixed_rate().await?;
         let (program, parent) = (self.program(kind).clone(), self.options.directory.clone());
@@ -61,7 +62,7 @@ impl ScenarioRunner<'_> {
         let disturber = Disturber::start(server.address(), disturbance).await?;
         let mut meter = Meter::start([server.cpu_clock()?])?;
         let span = match trouble {
-            // A server without time for anybody else would take hours for the same number.
+            // A server starved by password checks could take hours to complete a fixed request count.
             Background::WrongPasswords => Span::Window { warm_up: Duration::ZERO, measured: window },
             _ => requests(window),
         };
@@ -81,7 +82,7 @@ impl ScenarioRunner<'_> {
                     is_stuck = true;
                     break;
                 }
-                // A disturbance that is not served explains whatever became of the run.
+                // Prefer the background load's error: an unimplemented method explains the failed run.
                 Err(error) => return Err(disturber.stop().err().unwrap_or(error).into()),
             };
             put.merge(report.of(Rpc::Put));
@@ -108,7 +109,7 @@ impl ScenarioRunner<'_> {
         let contents = trouble.contents();
         let keys = contents.keys(self.options.dataset);
         match trouble {
-            // Of each key one revision stays.
+            // Leaves one revision per key.
             Background::Compaction | Background::HotCompaction => Disturbance::Compaction { revision },
             Background::Defragmentation => Disturbance::Defragmentation,
             Background::Snapshot => Disturbance::Snapshot,
@@ -131,13 +132,13 @@ impl ScenarioRunner<'_> {
     }
 }
 
-/// Passwords that are guessed every second: ten for each client.
+/// Wrong passwords per second: ten per client.
 pub(super) fn guesses(scale: &Scale) -> u32 {
     10 * u32::try_from(scale.clients).expect("clients are few")
 }
 
 impl Background {
-    /// On which store it is played.
+    /// The dataset that this scenario runs on.
     const fn contents(self) -> Contents {
         match self {
             Self::HotCompaction => Contents::Hot,

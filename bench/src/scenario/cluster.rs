@@ -1,4 +1,4 @@
-//! Scenes of three members: what agreement costs, what a lost leader costs, and how fast a member that was away comes back.
+//! Three-member scenarios: the cost of consensus, failover time and follower catch-up.
 
 use std::io;
 use std::net::SocketAddr;
@@ -24,20 +24,18 @@ use crate::table::node_config::NodeConfig;
 use crate::table::rows::Size;
 use crate::table::server::{Kind, Server};
 
-/// How many they are.
 pub const MEMBERS: usize = 3;
-/// Length of the values.
 const VALUE_BYTES: usize = 256;
-/// How long a member may take to serve, or to have what the others have.
+/// Timeout for a member to start serving or to catch up.
 const PATIENCE: Duration = Duration::from_secs(300);
-/// How long one question may take.
+/// Timeout for a single request.
 const ATTEMPT_PATIENCE: Duration = Duration::from_secs(3);
-/// Between two looks at whether a member is ready.
+/// Interval for polling whether a member is ready.
 const LOOK_INTERVAL: Duration = Duration::from_millis(20);
-/// Between two attempts to put while there may be no leader.
+/// Interval between put attempts during a failover.
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Members of one kind that form a cluster.
+/// A running detcd or etcd cluster.
 #[derive(Debug)]
 pub struct Cluster {
     kind: Kind,
@@ -48,7 +46,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts them on empty directories and waits until each has answered a put.
+    /// Starts the members on empty directories and waits until each has acknowledged a put.
     pub async fn start(kind: Kind, program: &Path, parent: &Path) -> Result<Self, ScenarioError> {
         std::fs::create_dir_all(parent)?;
         let home = tempfile::Builder::new().prefix(&format!("{kind}-cluster-")).tempdir_in(parent)?;
@@ -63,12 +61,12 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Where they serve clients.
+    /// The members' client addresses.
     pub fn addresses(&self) -> [SocketAddr; MEMBERS] {
         self.seats.each_ref().map(|seat| seat.client)
     }
 
-    /// The CPU clocks of those that run.
+    /// The CPU clocks of the running members.
     pub fn clocks(&self) -> Result<Vec<CpuClock>, Errno> {
         self.members.iter().flatten().map(Server::cpu_clock).collect()
     }
@@ -79,7 +77,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Ends a member at once, as a lost machine would.
+    /// Kills a member with SIGKILL, simulating a machine failure.
     fn kill(&mut self, member: usize) {
         self.members[member] = None;
     }
@@ -95,7 +93,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Which member leads, by its own word.
+    /// Returns the member that reports itself as leader.
     async fn leader(&self) -> Result<usize, ScenarioError> {
         let deadline = Instant::now() + PATIENCE;
         while Instant::now() < deadline {
@@ -111,7 +109,7 @@ impl Cluster {
         Err(LoadError::Ended("there is no leader".to_owned()).into())
     }
 
-    /// Waits until a member has applied what another one has now.
+    /// Waits until `member` reaches the current applied index of another member.
     async fn wait_until_level(&self, member: usize, with: usize) -> Result<(), ScenarioError> {
         let goal = status(self.seats[with].client).await.map(|status| status.raft_applied_index);
         let Some(goal) = goal else {
@@ -128,7 +126,7 @@ impl Cluster {
     }
 }
 
-/// What a member says of itself, if it says anything.
+/// Fetches a member's status. Returns `None` on any error or timeout.
 async fn status(server: SocketAddr) -> Option<StatusResponse> {
     let asked = async {
         let answer = Caller::connect(server).await?.ask("/etcdserverpb.Maintenance/Status", &StatusRequest {}).await?;
@@ -138,7 +136,7 @@ async fn status(server: SocketAddr) -> Option<StatusResponse> {
     timeout(ATTEMPT_PATIENCE, asked).await.ok()?.ok()?
 }
 
-/// Whether a put is answered well.
+/// Returns whether a put succeeds.
 async fn puts(server: SocketAddr) -> bool {
     let shape =
         Shape { workload: Workload::Put, key_order: KeyOrder::Sequential, keys: 1, value_bytes: VALUE_BYTES, seed: 0 };
@@ -146,7 +144,7 @@ async fn puts(server: SocketAddr) -> bool {
     matches!(timeout(ATTEMPT_PATIENCE, asked).await, Ok(Ok(Answer::Message(_))))
 }
 
-/// Puts through these servers in turn, every few milliseconds, until one is answered well.
+/// Sends a put to the servers round-robin every few milliseconds, until one succeeds.
 async fn until_one_puts(servers: &[SocketAddr]) -> io::Result<()> {
     let deadline = Instant::now() + PATIENCE;
     let mut attempts = JoinSet::new();
@@ -167,7 +165,7 @@ async fn until_one_puts(servers: &[SocketAddr]) -> io::Result<()> {
 }
 
 impl ScenarioRunner<'_> {
-    /// Starts three members of a kind.
+    /// Starts a three-member cluster.
     pub async fn cluster(&self, kind: Kind) -> Result<Cluster, ScenarioError> {
         if self.options.size == Size::Full {
             nix::unistd::sync();
@@ -175,7 +173,7 @@ impl ScenarioRunner<'_> {
         Cluster::start(kind, self.program(kind), &self.options.directory).await
     }
 
-    /// Plays a scene of three members.
+    /// Runs a three-member scenario.
     pub(super) async fn clustered(&mut self, kind: Kind, scene: ClusterScenario) -> Result<Vec<f64>, ScenarioError> {
         match scene {
             ClusterScenario::PutOne => self.requests(kind, Workload::Put, 1).await,
@@ -189,7 +187,7 @@ impl ScenarioRunner<'_> {
         }
     }
 
-    /// Clients in a closed loop, over connections to all members.
+    /// Runs closed-loop clients, with connections to all members.
     async fn requests(&self, kind: Kind, workload: Workload, clients: usize) -> Result<Vec<f64>, ScenarioError> {
         let cluster = self.cluster(kind).await?;
         let plan = self.plan_for(cluster.addresses(), clients, self.shape(workload, self.options.keys, VALUE_BYTES));
@@ -210,7 +208,7 @@ impl ScenarioRunner<'_> {
         Ok(vec![report.per_second(), p50, p99, micros(cost.server, latency.requests()), cost.generator])
     }
 
-    /// What three members use while nobody asks for anything.
+    /// Measures the CPU usage of three idle members.
     async fn idle(&self, kind: Kind) -> Result<Vec<f64>, ScenarioError> {
         let cluster = self.cluster(kind).await?;
         sleep(self.options.warm_up).await;
@@ -220,7 +218,7 @@ impl ScenarioRunner<'_> {
         Ok(vec![cost.server.as_secs_f64() / began.elapsed().as_secs_f64() * 100.0])
     }
 
-    /// Leaders killed, one after the other, each until another one has put.
+    /// Repeatedly kills the leader and measures the time until a put succeeds on a survivor.
     async fn leader_lost(&self, kind: Kind) -> Result<Vec<f64>, ScenarioError> {
         let mut cluster = self.cluster(kind).await?;
         let mut times = Vec::new();
@@ -241,7 +239,7 @@ impl ScenarioRunner<'_> {
         Ok(vec![mean, times.iter().copied().fold(0.0, f64::max)])
     }
 
-    /// A member that was away for very many entries comes back, while the others serve.
+    /// Restarts a follower that has missed many entries, while the other members serve requests.
     async fn catch_up(&mut self, kind: Kind) -> Result<Vec<f64>, ScenarioError> {
         let rate = self.cluster_rate().await?;
         let mut cluster = self.cluster(kind).await?;
@@ -268,7 +266,7 @@ impl ScenarioRunner<'_> {
         };
         let disturbed = async { run(&plan, |_| ()).await.map_err(ScenarioError::from) };
         let (took, disturbed) = tokio::try_join!(level, disturbed)?;
-        // The member shares processors and disk with the others from now on, which costs something without any catching up.
+        // From now on the member shares CPUs and disk with the others, which adds latency even after it has caught up.
         let afterwards = run(&plan, |_| ()).await?;
         let [quiet, disturbed, afterwards] = [quiet, disturbed, afterwards].map(|report| millis(&report.latency, 0.99));
         Ok(vec![took.as_secs_f64(), quiet, disturbed, afterwards, disturbed / quiet, disturbed / afterwards])

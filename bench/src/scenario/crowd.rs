@@ -1,4 +1,4 @@
-//! Scenes of one member with very many watchers, leases or connections: what they take up, and what they cost those who put.
+//! Single-member scenarios with very many watchers, leases or connections: their memory use and their cost to puts.
 
 use tokio::time::{Instant, sleep};
 
@@ -10,13 +10,12 @@ use crate::load::watchers::{Aim, Fleet, FleetPlan};
 use crate::load::{Edge, Pace, Plan, Workload, leases, run};
 use crate::table::server::{Kind, Server};
 
-/// Length of the values.
 const VALUE_BYTES: usize = 256;
-/// No lease ends during a scene.
+/// Long enough that no lease expires during a scenario.
 const LEASE_SECONDS: i64 = 600;
 
 impl ScenarioRunner<'_> {
-    /// A crowd comes and waits; then others put.
+    /// Creates the watchers, leases or connections, measures the idle server, then measures puts.
     pub(super) async fn crowd(&self, kind: Kind, crowd: Crowd) -> Result<Vec<f64>, ScenarioError> {
         raise_open_files()?;
         let server = self.server(kind).await?;
@@ -45,7 +44,7 @@ impl ScenarioRunner<'_> {
         Ok(vec![gathered.as_secs_f64(), memory, idle, millis(&report.latency, 0.99), cpu])
     }
 
-    /// Answers its watchers, if it has any, and how many keys to put.
+    /// Creates the population. Returns its watchers, if any, and the size of the key space for puts.
     async fn gather(&self, server: &Server, crowd: Crowd) -> Result<(Option<Fleet>, u64), ScenarioError> {
         let (CrowdScale { watchers, leases, connections, .. }, server) = (self.scale.crowd, server.address());
         let (streams, watchers) = match crowd {

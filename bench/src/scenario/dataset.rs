@@ -1,4 +1,4 @@
-//! Directories that a server has filled: built once for each server, then copied or started again.
+//! Preloaded data directories, built once per server and then copied or reused.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,26 +16,25 @@ use crate::load::requests::WrongReply;
 use crate::load::{KeyOrder, LoadError, Pace, Plan, Shape, Span, Workload, run};
 use crate::table::server::{Kind, Server};
 
-/// Clients that fill it.
+/// Number of clients that load a dataset.
 const FILL_CLIENTS: usize = 1_000;
 
-/// What is in a dataset.
+/// The contents of a dataset.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Contents {
-    /// Every key once, with small values.
+    /// Each key put once, with small values.
     Keys,
-    /// Ten times as many of them.
+    /// Like `Keys`, with ten times as many keys.
     ManyKeys,
-    /// Half as many keys, each put twice, with values of a kibibyte.
+    /// Half as many keys, each put twice, with 1 KiB values.
     History,
     /// Few keys, each put a thousand times, with small values.
     Hot,
-    /// Every key once, two of them on a page.
+    /// Each key put once, with values so large that two fit on a page.
     Large,
 }
 
 impl Contents {
-    /// Length of the values.
     pub fn value_bytes(self) -> usize {
         match self {
             Self::Keys | Self::ManyKeys | Self::Hot => 256,
@@ -44,7 +43,7 @@ impl Contents {
         }
     }
 
-    /// How many keys so many puts make.
+    /// The number of keys for a dataset size of `puts`.
     pub fn keys(self, puts: u64) -> u64 {
         match self {
             Self::Keys | Self::Large => puts,
@@ -55,37 +54,34 @@ impl Contents {
     }
 }
 
-/// How to build one.
+/// Parameters for building a dataset.
 #[derive(Clone, Copy, Debug)]
 pub struct Recipe<'a> {
-    /// By which server.
     pub kind: Kind,
-    /// Its program.
+    /// Path of the server binary.
     pub program: &'a Path,
-    /// Where directories are made.
+    /// Parent of the temporary directories.
     pub parent: &'a Path,
-    /// What is in it.
     pub contents: Contents,
-    /// How many puts.
     pub puts: u64,
-    /// How many connections the clients share.
+    /// Number of connections that the clients share.
     pub connections_max: usize,
-    /// How long the filled server is left alone before it is looked at.
+    /// Idle time between the last put and the memory measurement.
     pub settle: Duration,
 }
 
-/// A directory of a server that has ended well.
+/// The data directory of a server that was loaded and then shut down gracefully.
 #[derive(Debug)]
 pub struct Dataset {
     home: TempDir,
-    /// The server's anonymous memory when it had taken everything.
+    /// The server's anonymous memory after loading.
     pub anonymous_bytes: u64,
-    /// Its last revision.
+    /// The store's last revision.
     pub revision: i64,
 }
 
 impl Dataset {
-    /// Lets the server build it.
+    /// Starts a server, loads it and stops it.
     pub async fn build(recipe: Recipe<'_>) -> Result<Self, ScenarioError> {
         let Recipe { kind, program, parent, contents, puts, connections_max, settle } = recipe;
         std::fs::create_dir_all(parent)?;
@@ -113,26 +109,26 @@ impl Dataset {
         Ok(Self { home, anonymous_bytes, revision })
     }
 
-    /// The directory. A server that is started on it leaves its traces there.
+    /// The data directory. A server started on it modifies it.
     pub fn path(&self) -> PathBuf {
         self.home.path().join("data")
     }
 
-    /// A copy that may be changed at will.
+    /// Makes a disposable copy.
     pub fn copy(&self, parent: &Path) -> io::Result<TempDir> {
         let copy = tempfile::Builder::new().prefix("copy-").tempdir_in(parent)?;
         copy_directory(&self.path(), &copy.path().join("data"))?;
-        // What was copied must not be written while something is measured.
+        // Flush now, so that writeback does not disturb the measurement.
         nix::unistd::sync();
         Ok(copy)
     }
 
-    /// Allocated bytes of everything in the directory: store, log, snapshots of the log.
+    /// Allocated bytes of the whole directory: store, WAL and Raft snapshots.
     pub fn disk_bytes(&self) -> io::Result<u64> {
         disk_bytes(&self.path())
     }
 
-    /// Allocated bytes of the store alone, where either server has it.
+    /// Allocated bytes of the store alone, at detcd's or etcd's path.
     pub fn store_bytes(&self) -> io::Result<u64> {
         let member = self.path().join("member");
         Ok(disk_bytes(&member.join("lmdb"))? + disk_bytes(&member.join("snap").join("db"))?)

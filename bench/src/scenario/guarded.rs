@@ -1,4 +1,4 @@
-//! What it costs to let only some in: users and their tokens, and TLS.
+//! Scenarios that measure the overhead of authentication and TLS.
 
 use std::time::Duration;
 
@@ -9,13 +9,13 @@ use crate::load::{Access, Edge, KeyOrder, Plan, Report, Shape, Span, Workload, r
 use crate::table::measure::VALUE_BYTES;
 use crate::table::server::{Kind, Server};
 
-/// Whatever costs something: a write and a read.
+/// One write workload and one read workload.
 const WORKLOADS: [Workload; 2] = [Workload::Put, Workload::LinearizableRange];
 
-/// Of each of two servers that are compared.
+/// How long each of the two compared servers is measured before switching to the other.
 const TURN: Duration = Duration::from_millis(200);
 
-/// The server's time for so many requests.
+/// Server CPU time and the number of requests it covers.
 #[derive(Clone, Copy, Debug, Default)]
 struct Spent {
     cpu: Duration,
@@ -23,7 +23,8 @@ struct Spent {
 }
 
 impl ScenarioRunner<'_> {
-    /// A server without users and one with them, in short turns: the machine's speed changes by more within a second than the two differ.
+    /// Compares a server without authentication to one with it. They alternate in short slices, because the machine's
+    /// speed varies more within a second than the two servers differ.
     pub(super) async fn users(&self, kind: Kind) -> Result<Vec<f64>, ScenarioError> {
         let (open, guarded, nobody) = (self.server(kind).await?, self.server(kind).await?, Access::default());
         let user = users::guard(guarded.address(), &nobody).await?;
@@ -47,7 +48,7 @@ impl ScenarioRunner<'_> {
         Ok([compared(0), compared(1)].concat())
     }
 
-    /// One kind of request by TLS.
+    /// Measures one workload over TLS.
     pub(super) async fn by_tls(&self, kind: Kind, workload: Workload) -> Result<Vec<f64>, ScenarioError> {
         let (server, access) = self.server_by_tls(kind).await?;
         self.put_all_keys(&server, &access).await?;
@@ -57,7 +58,7 @@ impl ScenarioRunner<'_> {
         Ok(vec![report.per_second(), p50, p99, micros(cpu, report.requests()), generator])
     }
 
-    /// Runs for some time. Also tells the server's time, and how many processors the generator kept busy.
+    /// Runs a workload. Also returns the server's CPU time and the number of cores the generator kept busy.
     async fn ask(
         &self,
         server: &Server,
@@ -78,7 +79,7 @@ impl ScenarioRunner<'_> {
         Ok((report, cost.server, cost.generator))
     }
 
-    /// What is read must be there.
+    /// Preloads the keys, so that reads find them.
     async fn put_all_keys(&self, server: &Server, access: &Access) -> Result<(), ScenarioError> {
         let keys = self.options.keys;
         let shape = Shape { key_order: KeyOrder::Sequential, ..self.shape(Workload::Put, keys, VALUE_BYTES) };

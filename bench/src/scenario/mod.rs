@@ -1,10 +1,14 @@
-//! One member in full: what the table of requests does not show.
+//! Benchmark scenarios that go beyond single requests.
 //!
-//! A *scene* is a server, something that goes on, and some figures of it: many watchers, leases, a large store, requests while
-//! something else disturbs. [`play`], [`guarded`], [`bulk`], [`crowd`], [`tools`] and [`cluster`] are how each is played, [`stage`] what they share (datasets built once per
-//! server, the rate that etcd can bear), [`page`] the section that is written.
+//! A *scenario* runs a server under a specific load and reports several metrics: many watchers, leases, a large store,
+//! or requests under background load.
 //!
-//! As in the table, nothing counts that was not answered well, and what a server does not serve has no figures.
+//! - [`play`], [`guarded`], [`bulk`], [`crowd`], [`tools`], [`cluster`]: the scenarios.
+//! - [`stage`]: the runner and its shared state (datasets built once per server, etcd's capacity).
+//! - [`page`]: the section of the report.
+//!
+//! As in the request table, only successful responses count. A server that lacks a method has no results for the
+//! scenarios that need it.
 
 pub mod bulk;
 pub mod cluster;
@@ -19,85 +23,82 @@ pub mod tools;
 
 use crate::table::rows::{Bound, Size};
 
-/// Something that is played on each server.
+/// A benchmark that is run on each server.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Scenario {
-    /// Many watchers of everything.
+    /// Many watchers of all keys.
     FanoutPrefix,
-    /// Very many watchers of a key each.
+    /// Very many watchers, each of one key.
     FanoutKeys,
-    /// How late events are while many put.
+    /// Put-to-event latency under heavy write load.
     WatchLatency,
-    /// Leases kept alive.
+    /// Lease keep-alives.
     KeepAlive,
-    /// Leases granted, and left to expire.
+    /// Leases that are granted and left to expire.
     Grant,
-    /// Users, beside nobody.
+    /// Authenticated requests compared with anonymous ones.
     Users,
-    /// Puts by TLS.
     PutByTls,
-    /// Linearizable reads by TLS.
+    /// Linearizable reads over TLS.
     RangeByTls,
     /// Puts through the JSON gateway.
     PutInJson,
     /// A script that puts with the command-line client.
     ToolPuts,
-    /// A large backup is restored.
+    /// Restore of a large backup.
     ToolRestore,
-    /// A large store: memory, disk, restart.
+    /// A large store: memory, disk usage and restart time.
     Million,
     /// The same with ten times the keys.
     TenMillion,
-    /// Very many of something.
+    /// Very many watchers, leases or connections.
     Crowd(Crowd),
-    /// Requests at a rate, while something disturbs.
+    /// Requests at a fixed rate under a background load.
     Disturbed(Background),
-    /// Three members.
+    /// A three-member cluster.
     Cluster(ClusterScenario),
 }
 
-/// Of what there are very many.
+/// The kind of object that a scenario creates in large numbers.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Crowd {
-    /// Watchers of a key each, on few streams.
+    /// Single-key watchers on a few streams.
     Watchers,
-    /// Leases.
     Leases,
-    /// Connections, each with a watcher of a key.
+    /// Connections, each with one single-key watcher.
     Connections,
 }
 
-/// What is played with three members.
+/// A three-member scenario.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum ClusterScenario {
-    /// Puts of one client.
+    /// Puts from one client.
     PutOne,
-    /// Puts of very many clients.
+    /// Puts from very many clients.
     PutMany,
-    /// Linearizable reads of very many clients.
+    /// Linearizable reads from very many clients.
     RangeMany,
-    /// Nothing at all.
+    /// No requests.
     Idle,
-    /// Leaders that are killed.
+    /// The leader is killed repeatedly.
     LeaderLost,
-    /// A member that was away.
+    /// A follower restarts after missing many entries.
     CatchUp,
 }
 
-/// What disturbs.
+/// The background load of a scenario.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Background {
     /// Half of the revisions are compacted.
     Compaction,
-    /// All revisions but the last of few keys are compacted.
+    /// A few hot keys are compacted down to their last revision.
     HotCompaction,
-    /// The store is defragmented.
     Defragmentation,
-    /// The store is downloaded.
+    /// A snapshot download.
     Snapshot,
     /// Watchers that never read.
     StuckWatchers,
-    /// A watcher that starts half of the revisions ago.
+    /// A watcher that starts halfway back in the history.
     LateWatcher,
     /// A range of 10 MB every second.
     LargeRange,
@@ -105,29 +106,28 @@ pub enum Background {
     WholeRange,
     /// The same, sorted and inside a transaction.
     SortedRange,
-    /// Somebody who guesses passwords.
+    /// Logins with wrong passwords.
     WrongPasswords,
-    /// One tenant at full speed beside nine quiet ones.
+    /// One tenant at full speed alongside nine quiet ones.
     NoisyTenant,
 }
 
-/// One of the figures of a scene.
+/// One metric of a scenario.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Metric {
-    /// Its name, with its unit.
+    /// The name, including the unit.
     pub name: &'static str,
-    /// How many decimals are shown.
+    /// Decimal places in the report.
     pub decimals: usize,
-    /// What detcd has to reach.
     pub demand: Option<Demand>,
 }
 
-/// What detcd has to reach.
+/// The target that detcd should meet for a metric.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Demand {
-    /// Its figure divided by etcd's.
+    /// A bound on detcd's value divided by etcd's.
     OfEtcd(Bound),
-    /// Its figure itself.
+    /// A bound on detcd's value itself.
     Own(Bound),
 }
 
@@ -147,7 +147,8 @@ const fn at_most(limit: f64, name: &'static str, decimals: usize) -> Metric {
     Metric { name, decimals, demand: Some(Demand::Own(Bound::AtMost(limit))) }
 }
 
-/// Processor time of the generator, all its threads, per second: near the number of cores it is what is measured.
+/// CPU seconds per second used by all generator threads. A value near the core count means that the generator is the
+/// bottleneck.
 const GENERATOR: Metric = metric("generator, cores busy", 2);
 
 const FANOUT: &[Metric] = &[
@@ -249,7 +250,7 @@ const CLUSTER_CATCH_UP: &[Metric] = &[
 ];
 
 impl Scenario {
-    /// All of them, in the order of the page.
+    /// All scenarios, in report order.
     pub const ALL: [Self; 33] = [
         Self::FanoutPrefix,
         Self::FanoutKeys,
@@ -286,7 +287,7 @@ impl Scenario {
         Self::Cluster(ClusterScenario::CatchUp),
     ];
 
-    /// Its name on the page and on the command line.
+    /// The name used in the report and on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Self::FanoutPrefix => "fanout, one prefix",
@@ -325,7 +326,6 @@ impl Scenario {
         }
     }
 
-    /// What is measured.
     pub fn metrics(self) -> &'static [Metric] {
         match self {
             Self::FanoutPrefix | Self::FanoutKeys => FANOUT,
@@ -351,59 +351,53 @@ impl Scenario {
     }
 }
 
-/// How large the scenes are.
+/// Size parameters of the scenarios.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Scale {
-    /// Watchers of everything, each on a stream of its own.
+    /// Watchers of all keys, each on its own stream.
     pub prefix_watchers: usize,
-    /// Puts per second that they are told of.
+    /// Puts per second for the prefix watchers.
     pub prefix_puts: u64,
-    /// Watchers of a key each.
+    /// Single-key watchers.
     pub key_watchers: usize,
-    /// The streams that they are on.
+    /// Streams that the single-key watchers share.
     pub key_streams: usize,
-    /// Puts per second, each for one of them.
+    /// Puts per second for the single-key watchers. Each put triggers one watcher.
     pub key_puts: u64,
-    /// Clients that put, or keep leases alive.
+    /// Clients that put or keep leases alive.
     pub clients: usize,
-    /// Leases that are granted and expire, and their time to live in seconds.
+    /// Number of leases that are granted and left to expire, and their TTL in seconds.
     pub leases: (i64, i64),
     /// Watchers that never read.
     pub stuck: usize,
-    /// How long quiet and disturbance are each measured, in milliseconds.
+    /// Length of the measurement windows with and without background load.
     pub disturbed_ms: u64,
-    /// How long a server that has been filled is left alone, in milliseconds.
+    /// Idle time after preloading a server.
     pub settle_ms: u64,
-    /// How large clusters are played.
     pub cluster: ClusterScale,
-    /// How large crowds are.
     pub crowd: CrowdScale,
 }
 
-/// How many there are of each [`Crowd`].
+/// The size of each [`Crowd`].
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct CrowdScale {
-    /// Watchers.
     pub watchers: usize,
-    /// Leases.
     pub leases: i64,
-    /// Connections.
     pub connections: usize,
-    /// Puts per second beside them.
+    /// Puts per second while the population exists.
     pub puts: u64,
 }
 
-/// How large scenes of three members are.
+/// Size parameters of the three-member scenarios.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct ClusterScale {
-    /// Very many clients.
+    /// Client count of the high-concurrency scenarios.
     pub clients: usize,
-    /// Leaders that are killed.
+    /// Number of times the leader is killed per round.
     pub leaders_lost: usize,
 }
 
 impl Scale {
-    /// The scale of a size.
     pub fn of(size: Size) -> Self {
         match size {
             Size::Full => Self {

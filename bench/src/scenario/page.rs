@@ -1,4 +1,4 @@
-//! The section of the page: what each scene is, its figures beside each other, and the verdicts.
+//! Renders the scenario section of the report: descriptions, results and verdicts.
 
 use super::bulk::guesses;
 use super::dataset::Contents;
@@ -11,10 +11,9 @@ use crate::table::rows::Bound;
 use crate::table::server::Kind;
 use crate::table::stats::Spread;
 
-/// The heading of the section.
 pub const HEADING: &str = "## One member in full, and three";
 
-/// The section, line by line; nothing if nothing was played.
+/// Renders the section as lines. Empty if no scenario was run.
 pub fn section(options: &Options, all: &[Played]) -> Vec<String> {
     if all.is_empty() {
         return Vec::new();
@@ -46,7 +45,7 @@ fn introduction(options: &Options) -> String {
     )
 }
 
-/// What a scene is, with its size.
+/// Describes a scenario and its size.
 fn about(scene: Scenario, options: &Options) -> String {
     let scale = Scale::of(options.size);
     let Scale {
@@ -221,7 +220,7 @@ fn limit(bound: Bound) -> String {
     }
 }
 
-/// Two decimals, without zeros at the end.
+/// Formats with at most two decimals and no trailing zeros.
 fn short(limit: f64) -> String {
     let text = format!("{limit:.2}");
     text.trim_end_matches('0').trim_end_matches('.').to_owned()

@@ -1,4 +1,4 @@
-//! Scenes on an empty store: watchers, leases and the gateway.
+//! Scenario dispatch, and the scenarios on an empty store: watchers, leases and the gateway.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -15,14 +15,13 @@ use crate::load::{Edge, Latency, LoadError, Pace, Plan, Workload, gateway, lease
 use crate::table::rows::Size;
 use crate::table::server::Kind;
 
-/// Watchers of everything whose events are timed while many put.
+/// Number of watchers in the watch latency scenario. Each watches all keys.
 const LATENCY_WATCHERS: usize = 10;
-/// Length of the values.
 const VALUE_BYTES: usize = 256;
-/// How long leases may be overdue.
+/// How long past their TTL leases may take to expire.
 const EXPIRY_PATIENCE: Duration = Duration::from_secs(120);
 
-/// Puts at a rate, and the watchers that are told of them.
+/// Parameters of a watch fan-out: the watchers and the put rate.
 struct Fanout {
     streams: usize,
     watchers: usize,
@@ -32,7 +31,7 @@ struct Fanout {
 }
 
 impl ScenarioRunner<'_> {
-    /// Plays a scene on a server and tells its figures, in the order of its metrics.
+    /// Runs a scenario on a server and returns its values, in the order of its metrics.
     pub async fn play(&mut self, scene: Scenario, kind: Kind) -> Result<Vec<f64>, ScenarioError> {
         let (scale, times) = (self.scale, (self.options.warm_up, self.options.measured));
         match scene {
@@ -114,7 +113,7 @@ impl ScenarioRunner<'_> {
         Ok(vec![per_second, p50, p99, micros(cost.server, events), cost.generator])
     }
 
-    /// Rate, latency and cost of a load that measures its own window.
+    /// Measures throughput, latency and CPU cost of a load that manages its own measurement window.
     async fn windowed(
         &self,
         kind: Kind,
@@ -144,7 +143,7 @@ impl ScenarioRunner<'_> {
         let granted = leases::grant(server.address(), self.scale.clients, leases, seconds).await?;
         let last_due = Instant::now() + time_to_live;
         let grant_cost = meter.read()?;
-        // Half before the first is due none may be gone.
+        // Half a TTL before the first expiry, all leases must still exist.
         sleep_until(first_due - time_to_live / 2).await;
         let alive = leases::count(server.address()).await?;
         if alive as i64 != leases {
@@ -152,7 +151,7 @@ impl ScenarioRunner<'_> {
         }
         sleep_until(first_due).await;
         meter.restart();
-        // Looking at all of them costs the server something, too.
+        // Poll sparingly: listing all leases also costs server CPU.
         let look_interval = Duration::from_millis(if self.options.size == Size::Full { 500 } else { 100 });
         while 0 < leases::count(server.address()).await? {
             if last_due + EXPIRY_PATIENCE < Instant::now() {
@@ -178,7 +177,7 @@ pub(super) fn millis(latency: &Latency, part: f64) -> f64 {
     latency.quantile(part).as_secs_f64() * 1e3
 }
 
-/// A time in microseconds, for each.
+/// Microseconds per operation.
 pub(super) fn micros(time: Duration, of: u64) -> f64 {
     time.as_secs_f64() * 1e6 / of as f64
 }

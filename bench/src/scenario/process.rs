@@ -1,4 +1,4 @@
-//! What a process and its directory take up, and what a stretch of time cost.
+//! Measures a process's memory, disk and CPU usage.
 
 use std::fs;
 use std::io;
@@ -11,21 +11,21 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use crate::table::cpu::CpuClock;
 
-/// The unit of a file's allocated blocks, whatever the file system's own are.
+/// The unit of `st_blocks`, regardless of the file system's block size.
 const BLOCK_BYTES: u64 = 512;
 
-/// Anonymous resident memory of a process in bytes: without the pages of files that it has mapped.
+/// Anonymous resident memory of a process, in bytes. Excludes mapped files.
 pub fn anonymous_bytes(process: u32) -> io::Result<u64> {
     let status = fs::read_to_string(format!("/proc/{process}/status"))?;
     rss_anon(&status).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "no RssAnon in the process's status"))
 }
 
-/// The most memory that a process has had, mapped files included; `None` once it has ended.
+/// Peak resident memory of a process, including mapped files. Returns `None` once it has exited.
 pub fn peak_bytes(process: u32) -> Option<u64> {
     bytes_of(&fs::read_to_string(format!("/proc/{process}/status")).ok()?, "VmHWM:")
 }
 
-/// Lets this process have as many connections as the system allows.
+/// Raises this process's open file limit to the hard limit.
 pub fn raise_open_files() -> io::Result<()> {
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
     Ok(setrlimit(Resource::RLIMIT_NOFILE, most, most)?)
@@ -41,7 +41,7 @@ fn bytes_of(status: &str, name: &str) -> Option<u64> {
     Some(kib * 1024)
 }
 
-/// Bytes that are allocated to a file, or to all files below a directory. What is not there has none.
+/// Bytes allocated to a file or, recursively, a directory. A missing path counts as 0.
 pub fn disk_bytes(path: &Path) -> io::Result<u64> {
     let metadata = match fs::symlink_metadata(path) {
         Ok(metadata) => metadata,
@@ -58,7 +58,7 @@ pub fn disk_bytes(path: &Path) -> io::Result<u64> {
     Ok(bytes)
 }
 
-/// Copies a directory with all that is below it.
+/// Copies a directory recursively.
 pub fn copy_directory(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to)?;
     fs::set_permissions(to, fs::metadata(from)?.permissions())?;
@@ -74,7 +74,7 @@ pub fn copy_directory(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Reads the clocks of a server and of the generator at the ends of a stretch of time.
+/// Measures the CPU time of the servers and the generator over an interval.
 #[derive(Debug)]
 pub struct Meter {
     servers: Vec<CpuClock>,
@@ -82,7 +82,7 @@ pub struct Meter {
     began: Result<Reading, Errno>,
 }
 
-/// Processor times at one moment.
+/// CPU times at one instant.
 #[derive(Clone, Copy, Debug)]
 struct Reading {
     at: Instant,
@@ -90,29 +90,29 @@ struct Reading {
     generator: Duration,
 }
 
-/// What a stretch of time cost.
+/// CPU usage over an interval.
 #[derive(Clone, Copy, Debug)]
 pub struct Cost {
-    /// Processor time of the server, or of all members of a cluster.
+    /// CPU time of the server, or of all members of a cluster.
     pub server: Duration,
     /// Cores that the generator kept busy.
     pub generator: f64,
 }
 
 impl Meter {
-    /// A meter that runs from now on.
+    /// Starts measuring now.
     pub fn start(servers: impl IntoIterator<Item = CpuClock>) -> Result<Self, Errno> {
         let (servers, generator) = (servers.into_iter().collect::<Vec<_>>(), CpuClock::of(std::process::id())?);
         let began = Reading::now(&servers, generator);
         Ok(Self { servers, generator, began })
     }
 
-    /// Forgets what was so far.
+    /// Restarts the interval now.
     pub fn restart(&mut self) {
         self.began = Reading::now(&self.servers, self.generator);
     }
 
-    /// The cost since the start.
+    /// CPU usage since the last start or restart.
     pub fn read(&self) -> Result<Cost, Errno> {
         let (began, now) = (self.began?, Reading::now(&self.servers, self.generator)?);
         let generator = now.generator.saturating_sub(began.generator).as_secs_f64();

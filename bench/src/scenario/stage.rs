@@ -1,4 +1,4 @@
-//! Plays the scenes, round by round, each on every server in turn, and keeps what they share.
+//! Runs the scenarios round by round, alternating between servers, and caches the state they share.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,24 +16,21 @@ use crate::table::rows::Size;
 use crate::table::server::{Kind, Server, ServerError};
 use crate::table::stats::{Spread, ratios};
 
-/// Why a scene has no figures.
+/// The reason a scenario failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ScenarioError {
-    /// What was asked was not answered well.
     #[error(transparent)]
     Load(#[from] LoadError),
-    /// The server did not start or end.
+    /// The server failed to start or stop.
     #[error(transparent)]
     Server(#[from] ServerError),
-    /// A clock could not be read.
     #[error("a CPU clock: {0}")]
     Clock(#[from] Errno),
-    /// A file could not be read or made.
     #[error("files: {0}")]
     File(#[from] io::Error),
 }
 
-/// A scene that could not be played.
+/// A scenario failure, with the server and scenario it occurred in.
 #[derive(Debug, thiserror::Error)]
 #[error("{kind}, {}: {error}", scene.name())]
 pub struct RunnerError {
@@ -42,31 +39,30 @@ pub struct RunnerError {
     error: ScenarioError,
 }
 
-/// The figures of one server in one scene and round, in the order of the scene's metrics. What is not served has none; a
-/// single figure that does not apply is no number.
+/// One server's values for one scenario and round, in the order of the scenario's metrics. `None` if the server lacks a
+/// required method. A metric that does not apply is NaN.
 pub type Sample = Option<Vec<f64>>;
 
-/// All figures of a scene.
+/// All samples of a scenario.
 #[derive(Clone, Debug)]
 pub struct Played {
-    /// The scene.
     pub scene: Scenario,
-    /// By server, one for each round.
+    /// One sample per round, by server.
     pub samples: BTreeMap<Kind, Vec<Sample>>,
 }
 
 impl Played {
-    /// A server's figure over the rounds.
+    /// The spread of one server's metric across rounds.
     pub fn spread(&self, kind: Kind, metric: usize) -> Option<Spread> {
         Spread::of(&self.values(kind, metric))
     }
 
-    /// How many times etcd's figure detcd's is, over the rounds.
+    /// The spread of the per-round ratio of detcd's value to etcd's.
     pub fn ratio(&self, metric: usize) -> Option<Spread> {
         Spread::of(&ratios(&self.values(Kind::Detcd, metric), &self.values(Kind::Etcd, metric)))
     }
 
-    /// Whether the server lacks what the scene asks for.
+    /// Whether the server lacks a method that the scenario needs.
     pub fn is_not_served(&self, kind: Kind) -> bool {
         self.samples.get(&kind).is_some_and(|samples| samples.iter().all(Option::is_none))
     }
@@ -78,12 +74,10 @@ impl Played {
     }
 }
 
-/// What the scenes of a run share.
+/// Runs scenarios and caches the datasets and rates they share.
 #[derive(Debug)]
 pub struct ScenarioRunner<'a> {
-    /// How to measure.
     pub options: &'a Options,
-    /// How large.
     pub scale: Scale,
     datasets: BTreeMap<(Kind, Contents), Dataset>,
     put_rate: Option<u64>,
@@ -91,17 +85,16 @@ pub struct ScenarioRunner<'a> {
     cluster_rate: Option<u64>,
 }
 
-/// Half reads, half writes: one disturbance shows in both.
+/// Half reads and half writes, so that one run shows a background load's effect on both.
 pub const HALF_READS: Workload = Workload::Mixed { reads_percent: 50 };
 
 impl<'a> ScenarioRunner<'a> {
-    /// A stage without anything on it.
     pub fn new(options: &'a Options) -> Self {
         let scale = Scale::of(options.size);
         Self { options, scale, datasets: BTreeMap::new(), put_rate: None, mixed_rate: None, cluster_rate: None }
     }
 
-    /// The program of a server that takes part.
+    /// The binary of a participating server.
     pub fn program(&self, kind: Kind) -> &'a PathBuf {
         let found = self.options.programs.iter().find(|(of, _)| *of == kind);
         &found.expect("only servers that take part play").1
@@ -113,20 +106,20 @@ impl<'a> ScenarioRunner<'a> {
         Ok(Server::start(kind, self.program(kind), &self.options.directory).await?)
     }
 
-    /// The same for clients that come by TLS. Also tells how they do.
+    /// Starts a TLS server on an empty directory. Also returns the client settings for it.
     pub async fn server_by_tls(&self, kind: Kind) -> Result<(Server, Access), ScenarioError> {
         self.settle();
         Ok(Server::start_secured(kind, self.program(kind), &self.options.directory).await?)
     }
 
-    /// What the last server left in the page cache must not be written during the next one's turn.
+    /// Flushes the page cache, so that the previous server's writeback does not disturb the next measurement.
     pub(super) fn settle(&self) {
         if self.options.size == Size::Full {
             nix::unistd::sync();
         }
     }
 
-    /// The server's dataset, built when it is first asked for.
+    /// The server's dataset, built on first use.
     pub async fn dataset(&mut self, kind: Kind, contents: Contents) -> Result<&Dataset, ScenarioError> {
         if !self.datasets.contains_key(&(kind, contents)) {
             let recipe = Recipe {
@@ -143,7 +136,7 @@ impl<'a> ScenarioRunner<'a> {
         Ok(&self.datasets[&(kind, contents)])
     }
 
-    /// A plan of so many clients for the measured time. Pace and span are for the caller to change.
+    /// A closed-loop plan for the configured measurement window. Callers override pace and span as needed.
     pub fn plan(&self, server: &Server, clients: usize, shape: Shape) -> Plan {
         self.plan_for([server.address(); 3], clients, shape)
     }
@@ -161,7 +154,7 @@ impl<'a> ScenarioRunner<'a> {
         }
     }
 
-    /// Half of the puts per second that etcd does for 100 clients on an empty store.
+    /// Half of etcd's put throughput with 100 clients on an empty store.
     pub async fn put_rate(&mut self) -> Result<u64, ScenarioError> {
         if let Some(rate) = self.put_rate {
             return Ok(rate);
@@ -172,7 +165,7 @@ impl<'a> ScenarioRunner<'a> {
         Ok(*self.put_rate.insert(half(report.per_second())))
     }
 
-    /// Half of the requests per second, half of them reads, that etcd does for 100 clients on the dataset with a history.
+    /// Half of etcd's throughput with 100 clients and 50% reads on the history dataset.
     pub async fn mixed_rate(&mut self) -> Result<u64, ScenarioError> {
         if let Some(rate) = self.mixed_rate {
             return Ok(rate);
@@ -186,7 +179,7 @@ impl<'a> ScenarioRunner<'a> {
         Ok(*self.mixed_rate.insert(half(report.per_second())))
     }
 
-    /// Half of the puts per second that etcd does for 100 clients as a cluster of three.
+    /// Half of a three-member etcd cluster's put throughput with 100 clients.
     pub async fn cluster_rate(&mut self) -> Result<u64, ScenarioError> {
         if let Some(rate) = self.cluster_rate {
             return Ok(rate);
@@ -197,7 +190,7 @@ impl<'a> ScenarioRunner<'a> {
         Ok(*self.cluster_rate.insert(half(report.per_second())))
     }
 
-    /// Reads and writes of a dataset.
+    /// Mixed reads and writes on a dataset's keys.
     pub fn shape_on(&self, contents: Contents) -> Shape {
         self.shape(HALF_READS, contents.keys(self.options.dataset), contents.value_bytes())
     }
@@ -207,12 +200,12 @@ impl<'a> ScenarioRunner<'a> {
         Shape { workload, key_order: KeyOrder::Random, keys, value_bytes, seed: 1 }
     }
 
-    /// The first server that takes part.
+    /// The first participating server.
     pub(super) fn first(&self) -> Kind {
         players(self.options).next().expect("somebody plays").0
     }
 
-    /// The server whose capacity sets the rates: etcd, or the first without it.
+    /// The server whose capacity sets the rates: etcd if it participates, otherwise the first server.
     fn yardstick(&self) -> Kind {
         let kinds: Vec<Kind> = players(self.options).map(|(kind, _)| *kind).collect();
         if kinds.contains(&Kind::Etcd) { Kind::Etcd } else { kinds[0] }
@@ -223,12 +216,12 @@ fn half(per_second: f64) -> u64 {
     ((per_second / 2.0) as u64).max(1)
 }
 
-/// The floor plays nothing: it only puts.
+/// The servers that run scenarios. Excludes the baseline server, which implements only puts.
 fn players(options: &Options) -> impl Iterator<Item = &(Kind, PathBuf)> {
     options.programs.iter().filter(|(kind, _)| *kind != Kind::Floor)
 }
 
-/// Plays everything that was chosen. `on_sample` hears of every sample.
+/// Runs all selected scenarios. Calls `on_sample` after each sample.
 pub async fn perform(
     options: &Options,
     mut on_sample: impl FnMut(Scenario, Kind, &Sample),

@@ -1,4 +1,5 @@
-//! The command-line tools, which lie beside their servers' programs. Both get the same member and the same file.
+//! Scenarios for the command-line tools, which are found next to their server's binary. Both sets of tools use the same
+//! server and the same backup file.
 
 use std::fs::{self, File};
 use std::io;
@@ -12,7 +13,7 @@ use super::stage::{ScenarioError, ScenarioRunner};
 use crate::table::server::{Kind, Server};
 
 impl ScenarioRunner<'_> {
-    /// A process for each put, as in a script.
+    /// Starts one process per put, as a script would.
     pub(super) async fn tool_puts(&self, kind: Kind) -> Result<Vec<f64>, ScenarioError> {
         let (server, home) = (self.server(self.first()).await?, tempfile::tempdir_in(&self.options.directory)?);
         let (endpoint, began) = (format!("--endpoints={}", server.address()), Instant::now());
@@ -47,7 +48,7 @@ impl ScenarioRunner<'_> {
         self.program(kind).with_file_name(format!("{kind}{suffix}"))
     }
 
-    /// A server's program may come alone.
+    /// Whether the tools are installed. A server binary may come without them.
     pub(super) fn has_tools(&self, kind: Kind) -> bool {
         [(kind, "ctl"), (kind, "utl"), (self.first(), "ctl")]
             .iter()

@@ -1,8 +1,8 @@
-//! How much processor time a server has used.
+//! Reads the CPU time that a server process has used.
 //!
-//! Read from the process's own CPU clock, which counts nanoseconds of all its threads, ended ones too. The times in
-//! `/proc/<pid>/stat` are the same sum cut to ticks of 10 ms, too coarse for one client in a short window; those of the
-//! single threads in `schedstat` forget threads that end and are not there on every kernel.
+//! The process CPU clock counts nanoseconds across all threads, including exited ones. `/proc/<pid>/stat` has the same
+//! sum in 10 ms ticks, too coarse for one client in a short window. The per-thread `schedstat` omits exited threads and
+//! is not available on every kernel.
 
 use std::time::Duration;
 
@@ -15,13 +15,12 @@ use nix::unistd::Pid;
 pub struct CpuClock(ClockId);
 
 impl CpuClock {
-    /// The clock of the process with this id.
     pub fn of(process: u32) -> Result<Self, Errno> {
         let pid = i32::try_from(process).map_err(|_| Errno::ESRCH)?;
         ClockId::pid_cpu_clock_id(Pid::from_raw(pid)).map(Self)
     }
 
-    /// Processor time that the process has used since it was started.
+    /// CPU time used since the process started.
     pub fn now(self) -> Result<Duration, Errno> {
         self.0.now().map(Duration::from)
     }
@@ -39,7 +38,7 @@ mod tests {
         let mut idle = Command::new("sleep").arg("60").stdin(Stdio::null()).spawn().expect("sleep is everywhere");
         let others = CpuClock::of(idle.id()).expect("a running child");
         let ours = CpuClock::of(std::process::id()).expect("ourselves");
-        // The child has to get as far as its sleep first.
+        // Let the child finish starting up and go to sleep.
         std::thread::sleep(Duration::from_millis(50));
         let (others_before, ours_before) = (others.now().expect("alive"), ours.now().expect("alive"));
         let patience = Instant::now() + Duration::from_secs(20);

@@ -1,23 +1,21 @@
-//! The machine that the figures are from, as far as others may know it: no names of hosts or people.
+//! Describes the benchmark machine, without host or user names.
 
 use std::fs;
 use std::thread::available_parallelism;
 
-/// What a reader needs to judge the figures.
+/// The machine details needed to interpret the results.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Machine {
-    /// Processors that this process may use.
+    /// CPUs available to this process.
     pub cores: usize,
-    /// The processor's model.
+    /// CPU model name.
     pub processor: String,
-    /// Memory in mebibytes.
     pub memory_mib: u64,
-    /// The kernel's release.
+    /// Kernel release.
     pub kernel: String,
 }
 
 impl Machine {
-    /// This machine.
     pub fn here() -> Self {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
         Self {
@@ -29,7 +27,7 @@ impl Machine {
     }
 }
 
-/// The value of the first line `name : value`.
+/// The value of the first `name : value` line.
 fn field(text: &str, name: &str) -> Option<String> {
     let mut fields = text.lines().filter_map(|line| line.split_once(':'));
     let (_, value) = fields.find(|(key, _)| key.trim() == name)?;

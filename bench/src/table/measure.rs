@@ -1,4 +1,4 @@
-//! Fills the table: for every round, row and server a fresh process, the load, and its figures.
+//! Measures the request table: for every round, row and server, starts a fresh process and runs the load.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -11,83 +11,73 @@ use crate::table::rows::{Figure, Row, Size, rows};
 use crate::table::server::{Kind, Server, ServerError};
 use crate::table::stats::{Spread, ratios};
 
-/// Length of the values.
 pub const VALUE_BYTES: usize = 256;
-/// Clients that put the keys before other rows.
+/// Number of clients that preload the keys for rows that need them.
 const PRELOAD_CLIENTS: usize = 100;
 
-/// How to fill it.
+/// Benchmark options.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The servers and their programs, in the order of the first turn.
+    /// The servers and their binaries, in the order they first run.
     pub programs: Vec<(Kind, PathBuf)>,
-    /// Where the servers' directories are made; its file system is part of what is measured.
+    /// Parent of the servers' data directories. Its file system affects the results.
     pub directory: PathBuf,
-    /// Which rows.
+    /// Selects the full or the smoke-test set of rows.
     pub size: Size,
-    /// Of these, only those whose name with clients (`put 100`) contains one of these; all if there are none.
+    /// Run only rows whose name and client count (`put 100`) contain one of these substrings. Empty selects all.
     pub rows: Vec<String>,
-    /// How often.
     pub rounds: usize,
-    /// How long the clients work before it counts.
+    /// Time the clients run before the measurement starts.
     pub warm_up: Duration,
-    /// How long it counts.
+    /// Length of the measurement window.
     pub measured: Duration,
     /// Size of the key space.
     pub keys: u64,
     /// Clients beyond this number share connections.
     pub connections_max: usize,
-    /// How many puts make the stores that are filled before something is measured.
+    /// Number of puts used to build each preloaded dataset.
     pub dataset: u64,
 }
 
 impl Options {
-    /// Whether a row or scene of this name is to be measured.
+    /// Whether the row or scenario with this name is selected.
     pub fn wants(&self, name: &str) -> bool {
         self.rows.is_empty() || self.rows.iter().any(|part| name.contains(part.as_str()))
     }
 }
 
-/// Why there is no table.
+/// The reason a measurement failed.
 #[derive(Debug, thiserror::Error)]
 pub enum MeasureError {
-    /// A server could not be measured.
+    /// The server failed to start.
     #[error(transparent)]
     Server(#[from] ServerError),
-    /// A run has no result.
+    /// A run failed.
     #[error("{kind}, {row} with {clients} clients: {error}")]
     Load {
-        /// The server.
         kind: Kind,
         /// The row's name.
         row: String,
-        /// The row's clients.
         clients: usize,
-        /// What happened.
         error: LoadError,
     },
-    /// The server's processor time could not be read: it has ended.
+    /// The server's CPU clock could not be read, because the process has exited.
     #[error("the CPU clock of {kind}: {error}")]
     Clock {
-        /// The server.
         kind: Kind,
-        /// What happened.
         error: Errno,
     },
 }
 
-/// The figures of one server in one row and round.
+/// One server's results for one row and round.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Cell {
-    /// Requests answered per second.
+    /// Successful requests per second.
     pub per_second: f64,
-    /// Latencies in milliseconds.
     pub p50_ms: f64,
-    /// One request of a hundred takes longer.
     pub p99_ms: f64,
-    /// One request of a thousand takes longer.
     pub p999_ms: f64,
-    /// Processor time of the server per request, in microseconds.
+    /// Server CPU time per request, in microseconds.
     pub cpu_us: f64,
 }
 
@@ -103,7 +93,6 @@ impl Cell {
         }
     }
 
-    /// One of its figures.
     pub fn figure(&self, figure: Figure) -> f64 {
         match figure {
             Figure::Throughput => self.per_second,
@@ -115,22 +104,21 @@ impl Cell {
     }
 }
 
-/// All cells of a row: by server, one for each round.
+/// All results of one row.
 #[derive(Clone, Debug)]
 pub struct Measured {
-    /// The row.
     pub row: Row,
-    /// Its cells. A server that the row does not suit has none.
+    /// One cell per round, by server. A server that does not support the row has no entry.
     pub cells: BTreeMap<Kind, Vec<Cell>>,
 }
 
 impl Measured {
-    /// A server's figure over the rounds.
+    /// The spread of one server's figure across rounds.
     pub fn spread(&self, kind: Kind, figure: Figure) -> Option<Spread> {
         Spread::of(&self.values(kind, figure))
     }
 
-    /// How many times another server's figure detcd's is, over the rounds.
+    /// The spread of the per-round ratio of detcd's figure to that of `against`.
     pub fn ratio(&self, against: Kind, figure: Figure) -> Option<Spread> {
         Spread::of(&ratios(&self.values(Kind::Detcd, figure), &self.values(against, figure)))
     }
@@ -140,7 +128,7 @@ impl Measured {
     }
 }
 
-/// Measures everything. `on_cell` hears of every cell as it is filled.
+/// Measures all selected rows. Calls `on_cell` after each cell.
 pub async fn measure(
     options: &Options,
     mut on_cell: impl FnMut(Row, Kind, &Cell),
@@ -156,7 +144,7 @@ pub async fn measure(
                     continue;
                 }
                 if options.size == Size::Full {
-                    // What the last server left in the page cache must not be written during this one's turn.
+                    // Flush now, so that the previous server's writeback does not disturb this measurement.
                     nix::unistd::sync();
                 }
                 let server = Server::start(*kind, program, &options.directory).await?;
@@ -169,7 +157,7 @@ pub async fn measure(
     Ok(table)
 }
 
-/// The servers in the order of this turn: each is first in turn.
+/// The servers rotated by `turn`, so that each one gets to run first.
 pub(crate) fn turns<T>(servers: &[T], turn: usize) -> impl Iterator<Item = &T> {
     servers.iter().cycle().skip(turn % servers.len().max(1)).take(servers.len())
 }

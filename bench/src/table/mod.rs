@@ -1,8 +1,8 @@
-//! The table: detcd, etcd and the floor under the same load, in turns, and the bars that detcd has to clear.
+//! The request table: detcd, etcd and the baseline server under the same load, and the goals detcd should meet.
 //!
-//! Every figure comes from a server that was started for it alone, on an empty directory of the same file system, while
-//! no other server ran. Servers take turns row by row and round by round, so that a machine that grows slower during
-//! the run grows slower for all of them; ratios are taken inside a round and only then is their median.
+//! Every measurement uses a fresh server on an empty directory of the same file system, with no other server running.
+//! Servers alternate by row and by round, so a machine that slows down during the run affects all of them. Ratios are
+//! computed within each round, and the median is taken afterwards.
 
 pub mod cpu;
 pub mod machine;

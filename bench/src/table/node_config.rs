@@ -1,4 +1,4 @@
-//! A member's place: its name, its addresses, its directory, its cluster; and the arguments that say so.
+//! A member's name, addresses, data directory and cluster, and the corresponding command-line arguments.
 
 use std::array;
 use std::io;
@@ -7,29 +7,28 @@ use std::path::{Path, PathBuf};
 
 use super::server::Kind;
 
-/// What etcd and detcd are started with, apart from addresses and the directory.
+/// Flags passed to both etcd and detcd, in addition to the addresses and the data directory.
 pub const COMMON_FLAGS: [&str; 3] =
     ["--log-level=error", "--snapshot-count=100000", "--quota-backend-bytes=8589934592"];
 
-/// A member's place.
+/// The configuration of one member.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct NodeConfig {
-    /// Its name.
     pub name: String,
-    /// Where it serves clients.
+    /// Client listen address.
     pub client: SocketAddr,
-    /// Where it hears other members.
+    /// Peer listen address.
     pub peer: SocketAddr,
-    /// Its directory.
+    /// Data directory.
     pub data: PathBuf,
-    /// Everyone, as `--initial-cluster` wants it.
+    /// The value of `--initial-cluster`.
     pub cluster: String,
-    /// The certificate and its key, if clients come by TLS.
+    /// Certificate and key files, if clients connect over TLS.
     pub tls: Option<[PathBuf; 2]>,
 }
 
 impl NodeConfig {
-    /// A place for one alone.
+    /// The configuration of a single-member cluster.
     pub fn alone(data: PathBuf) -> io::Result<Self> {
         let [(client, peer)] = free_addresses()?;
         Ok(Self {
@@ -42,7 +41,7 @@ impl NodeConfig {
         })
     }
 
-    /// Places of a new cluster, with directories below `parent`.
+    /// The configurations of a new cluster, with data directories under `parent`.
     pub fn together<const N: usize>(parent: &Path) -> io::Result<[Self; N]> {
         let addresses = free_addresses::<N>()?;
         let names: [String; N] = array::from_fn(|i| format!("m{}", i + 1));
@@ -54,7 +53,7 @@ impl NodeConfig {
         }))
     }
 
-    /// What a server is started with.
+    /// The server's command-line arguments.
     pub fn arguments(&self, kind: Kind) -> Vec<String> {
         let Self { name, client, peer, data, cluster, tls } = self;
         let scheme = if tls.is_some() { "https" } else { "http" };
@@ -80,13 +79,13 @@ impl NodeConfig {
     }
 }
 
-/// Pairs of addresses of the loopback interface that nobody listens on.
+/// Finds pairs of unused loopback addresses.
 fn free_addresses<const N: usize>() -> io::Result<[(SocketAddr, SocketAddr); N]> {
     let mut held = Vec::new();
     let mut free = || -> io::Result<SocketAddr> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let address = listener.local_addr();
-        // Held until all are chosen, so that none is chosen twice.
+        // Keep the listener open until all ports are chosen, so that none is chosen twice.
         held.push(listener);
         address
     };

@@ -1,4 +1,4 @@
-//! The table as a page to read: the machine, how to repeat it, the figures, the ratios, and the verdict on every bar.
+//! Renders the Markdown report: machine, reproduction commands, results, ratios and a verdict for every goal.
 
 use std::time::Duration;
 
@@ -10,39 +10,35 @@ use crate::table::rows::{Bar, Bound, Figure, bars};
 use crate::table::server::Kind;
 use crate::table::stats::Spread;
 
-/// What the figures were measured with.
+/// The environment and parameters of a benchmark run.
 #[derive(Clone, Debug)]
 pub struct Setting {
-    /// On which machine.
     pub machine: Machine,
-    /// How that stands still under load.
+    /// Whole-machine pauses under load.
     pub pauses: Pauses,
-    /// The servers and what they say about their version.
+    /// Each server's `--version` line.
     pub versions: Vec<(Kind, String)>,
-    /// How often.
     pub rounds: usize,
-    /// For how long each time.
+    /// Length of each measurement window.
     pub measured: Duration,
     /// Size of the key space.
     pub keys: u64,
     /// Clients beyond this number share connections.
     pub connections_max: usize,
-    /// How many puts make the stores that are filled beforehand.
+    /// Number of puts used to build each preloaded dataset.
     pub dataset: u64,
 }
 
-/// Whether a bar is cleared.
+/// Whether a goal is met.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Verdict {
-    /// It is.
     Pass,
-    /// It is not.
     Short,
     /// One of the two servers was not measured in that row.
     Unknown,
 }
 
-/// The verdict on a bar, and the ratio it rests on.
+/// Returns the verdict for a goal and the ratio it is based on.
 pub fn judge(bar: &Bar, table: &[Measured]) -> (Verdict, Option<Spread>) {
     let measured = table.iter().find(|measured| measured.row == bar.row);
     let ratio = measured.and_then(|measured| measured.ratio(bar.against, bar.figure));
@@ -54,7 +50,7 @@ pub fn judge(bar: &Bar, table: &[Measured]) -> (Verdict, Option<Spread>) {
     (verdict, ratio)
 }
 
-/// The whole page, in Markdown; sections of its own may follow the table.
+/// Renders the whole report as Markdown. The lines in `more` are appended after the tables.
 pub fn page(setting: &Setting, table: &[Measured], more: Vec<String>) -> String {
     let mut lines = introduction(setting);
     lines.extend(repetition(setting));

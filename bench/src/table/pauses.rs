@@ -1,5 +1,7 @@
-//! Whether the machine as a whole stands still under load. The host of a virtual machine that takes more than its share stops it for the rest of a period, and the work on its disk may count
-//! as its own. Then a p99 tells of the host and not of the server.
+//! Detects pauses of the whole machine under load.
+//!
+//! A hypervisor throttles a VM that exceeds its CPU share for the rest of the period, and may charge the VM's disk work
+//! to that share. A p99 then reflects the host, not the server.
 
 use std::io;
 use std::ops::Range;
@@ -8,27 +10,26 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// What is shorter is no pause.
+/// Shorter gaps do not count as pauses.
 const LEAST: Duration = Duration::from_millis(2);
-/// As the logs of three members.
+/// Simulates the WALs of three members.
 const WRITERS: usize = 3;
-/// Between two syncs of a writer.
+/// Pause between a writer's syncs.
 const WRITER_REST: Duration = Duration::from_micros(500);
 
-/// A stretch of time, counted from the beginning of the look.
+/// A time interval, relative to the start of the measurement.
 type Gap = Range<Duration>;
 
-/// The moments in which no processor ran, while all had work and some files were synced.
+/// Intervals in which no CPU ran, although all had work and files were being synced.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Pauses {
-    /// How many.
     pub per_second: f64,
-    /// How long; zero if there were none.
+    /// Median length, or zero if there were no pauses.
     pub median: Duration,
 }
 
 impl Pauses {
-    /// Keeps `cores` processors and the disk of `directory` busy for a `span`.
+    /// Keeps `cores` CPUs and the disk of `directory` busy for `span`, and measures the pauses.
     pub fn measure(cores: usize, directory: &Path, span: Duration) -> io::Result<Self> {
         std::fs::create_dir_all(directory)?;
         let began = Instant::now();
@@ -41,7 +42,7 @@ impl Pauses {
         })
     }
 
-    /// A gap of one thread may be another's turn. So only what all of them missed counts.
+    /// One thread's gap may just mean that another was scheduled, so only gaps common to all threads count.
     fn of(gaps_of_threads: Vec<Vec<Gap>>, span: Duration) -> Self {
         let shared = gaps_of_threads.into_iter().reduce(|ours, theirs| overlaps(&ours, &theirs)).unwrap_or_default();
         let mut lengths: Vec<_> = shared.iter().map(|gap| gap.end - gap.start).collect();
@@ -56,7 +57,7 @@ fn overlaps(ours: &[Gap], theirs: &[Gap]) -> Vec<Gap> {
     pairs.filter(|gap| gap.start + LEAST <= gap.end).collect()
 }
 
-/// When this thread did not run.
+/// Spins and returns the intervals in which this thread did not run.
 fn gaps(began: Instant, span: Duration) -> Vec<Gap> {
     let (mut gaps, mut last) = (Vec::new(), began.elapsed());
     while last < span {

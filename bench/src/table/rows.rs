@@ -1,22 +1,21 @@
-//! What is measured, and what detcd has to reach.
+//! The rows and columns of the request table, and detcd's performance goals.
 
 use crate::load::Workload;
 use crate::table::server::Kind;
 
-/// One load under which the servers are compared.
+/// A workload and client count at which the servers are compared.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Row {
-    /// What is asked.
     pub workload: Workload,
-    /// By how many clients at once.
+    /// Number of concurrent clients.
     pub clients: usize,
 }
 
-/// Reads and writes as they come in practice.
+/// A typical mix of reads and writes.
 const MIXED: Workload = Workload::Mixed { reads_percent: 90 };
 
 impl Row {
-    /// The load's name in the table.
+    /// The workload's name in the table.
     pub fn name(self) -> String {
         match self.workload {
             Workload::Put | Workload::StampedPut => "put".to_owned(),
@@ -27,23 +26,22 @@ impl Row {
         }
     }
 
-    /// Whether the server can do it: the floor only puts.
+    /// Whether the server supports the workload. The baseline server implements only puts.
     pub fn suits(self, kind: Kind) -> bool {
         kind != Kind::Floor || self.workload == Workload::Put
     }
 
-    /// Whether the keys must have been put before.
+    /// Whether the keys must be preloaded.
     pub fn needs_keys(self) -> bool {
         self.workload != Workload::Put
     }
 }
 
-/// How much to measure.
+/// The size of a benchmark run.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Size {
-    /// All of it.
     Full,
-    /// One row of each kind, to see that everything works.
+    /// One row of each kind, as a smoke test.
     Smoke,
 }
 
@@ -73,23 +71,23 @@ pub fn rows(size: Size) -> Vec<Row> {
     }
 }
 
-/// One of the figures of a cell.
+/// A measured quantity: one column of the table.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Figure {
-    /// Requests answered per second.
+    /// Successful requests per second.
     Throughput,
     /// Median latency.
     P50,
-    /// Latency that one request of a hundred exceeds.
+    /// 99th percentile latency.
     P99,
-    /// Latency that one request of a thousand exceeds.
+    /// 99.9th percentile latency.
     P999,
-    /// Processor time of the server per request.
+    /// Server CPU time per request.
     Cpu,
 }
 
 impl Figure {
-    /// All of them, in the order of the table's columns.
+    /// All figures, in column order.
     pub const ALL: [Self; 5] = [Self::Throughput, Self::P50, Self::P99, Self::P999, Self::Cpu];
 
     /// The heading of the column.
@@ -103,7 +101,7 @@ impl Figure {
         }
     }
 
-    /// The figure as the table shows it.
+    /// Formats a value of this figure for the table.
     pub fn show(self, value: f64) -> String {
         match self {
             Self::Throughput => format!("{value:.0}"),
@@ -113,17 +111,14 @@ impl Figure {
     }
 }
 
-/// How far detcd's figure may be from another server's.
+/// An inclusive limit on detcd's figure, or on its ratio to another server's.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Bound {
-    /// At most so many times as much.
     AtMost(f64),
-    /// At least so many times as much.
     AtLeast(f64),
 }
 
 impl Bound {
-    /// Whether the ratio keeps it.
     pub fn admits(self, ratio: f64) -> bool {
         match self {
             Self::AtMost(limit) => ratio <= limit,
@@ -132,20 +127,16 @@ impl Bound {
     }
 }
 
-/// What detcd has to reach.
+/// A performance goal: a bound on the ratio of detcd's figure to another server's, in one row.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Bar {
-    /// In this row,
     pub row: Row,
-    /// with this figure,
     pub figure: Figure,
-    /// against this server,
+    /// The server that detcd is compared with.
     pub against: Kind,
-    /// this much.
     pub bound: Bound,
 }
 
-/// All bars.
 pub fn bars() -> Vec<Bar> {
     let put = |clients| Row { workload: Workload::Put, clients };
     let range = |clients| Row { workload: Workload::LinearizableRange, clients };

@@ -1,7 +1,7 @@
-//! One server process: started on free ports, on an empty directory of its own or a given one, and gone when dropped.
+//! Runs one server process on free ports, with an empty or existing data directory, and kills it on drop.
 //!
-//! etcd and detcd get the same arguments, word for word. Each server leads a process group of its own, which is killed
-//! as a whole, so nothing of it is left to disturb the next measurement.
+//! etcd and detcd get identical arguments. Each server leads its own process group, which is killed as a whole, so
+//! nothing is left to disturb the next measurement.
 
 use std::fmt;
 use std::fs::{self, File};
@@ -27,28 +27,26 @@ use crate::load::{KeyOrder, Shape, Workload};
 use crate::table::cpu::CpuClock;
 use crate::table::node_config::NodeConfig;
 
-/// How long a server may take to answer its first put.
+/// Timeout for a server to acknowledge its first put.
 const START_PATIENCE: Duration = Duration::from_secs(300);
-/// How long one attempt at it may take.
+/// Timeout for a single readiness check.
 const ATTEMPT_PATIENCE: Duration = Duration::from_secs(3);
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(20);
-/// The same, where the time of a start is measured.
+/// A shorter poll interval, used when the startup time is being measured.
 const READY_INTERVAL: Duration = Duration::from_millis(2);
-/// How long a server may take to end when it is asked to.
+/// Timeout for a graceful shutdown.
 const STOP_PATIENCE: Duration = Duration::from_secs(60);
-/// An answer to `/readyz` is a few lines.
+/// A `/readyz` response is only a few lines.
 const READY_BYTES_MAX: u64 = 64 << 10;
-/// How much of a server's last words is shown.
+/// How much of the end of a server's log is included in errors.
 const LAST_WORDS_BYTES: usize = 2000;
 
 /// The servers that are compared.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Kind {
-    /// Ours.
     Detcd,
-    /// The original.
     Etcd,
-    /// A plain server of durable puts.
+    /// The baseline server, which only persists puts.
     Floor,
 }
 
@@ -62,33 +60,26 @@ impl fmt::Display for Kind {
     }
 }
 
-/// A server that cannot be measured.
+/// A failure to start or stop a server.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
-    /// The process or its files could not be made.
+    /// The process or its files could not be created.
     #[error("{kind}: {error}")]
     Start {
-        /// The server.
         kind: Kind,
-        /// What went wrong.
         error: io::Error,
     },
-    /// It ended instead of serving.
+    /// The process exited before it was ready.
     #[error("{kind} ended with {status}: {last_words}")]
     Ended {
-        /// The server.
         kind: Kind,
-        /// How it ended.
         status: ExitStatus,
-        /// The end of what it wrote.
         last_words: String,
     },
-    /// It runs but does not answer.
+    /// The process is running, but did not become ready or stop in time.
     #[error("{kind} is not ready, or does not end, for long: {last_words}")]
     Silent {
-        /// The server.
         kind: Kind,
-        /// The end of what it wrote.
         last_words: String,
     },
 }
@@ -105,14 +96,14 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts the program with a new directory inside `parent` and waits until it has answered a put.
+    /// Starts the server with a new directory under `parent` and waits until it acknowledges a put.
     pub async fn start(kind: Kind, program: &Path, parent: &Path) -> Result<Self, ServerError> {
         let mut server = Self::spawn(kind, program, parent).map_err(|error| ServerError::Start { kind, error })?;
         server.wait_until_ready(&Access::default()).await?;
         Ok(server)
     }
 
-    /// The same for clients that come by TLS. Also tells how they do.
+    /// Like `start`, but serves clients over TLS. Also returns the client settings.
     pub async fn start_secured(kind: Kind, program: &Path, parent: &Path) -> Result<(Self, Access), ServerError> {
         let spawned = Self::spawn_secured(kind, program, parent);
         let (mut server, access) = spawned.map_err(|error| ServerError::Start { kind, error })?;
@@ -120,7 +111,8 @@ impl Server {
         Ok((server, access))
     }
 
-    /// Starts the program on a directory, which stays, and waits until it says that it is ready. Also tells how long that took.
+    /// Starts the server on the directory `data`, which is not deleted, and waits for `/readyz`. Also returns the
+    /// startup time.
     pub async fn start_on(
         kind: Kind,
         program: &Path,
@@ -134,7 +126,7 @@ impl Server {
         Ok((server, took))
     }
 
-    /// Waits until it says that it is ready.
+    /// Polls `/readyz` until it succeeds.
     pub async fn wait_until_it_says_ready(&mut self) -> Result<(), ServerError> {
         let deadline = Instant::now() + START_PATIENCE;
         while Instant::now() < deadline {
@@ -147,7 +139,7 @@ impl Server {
         Err(ServerError::Silent { kind: self.kind, last_words: self.last_words() })
     }
 
-    /// Asks it to end, and waits until it has.
+    /// Sends SIGTERM and waits for the process to exit.
     pub async fn stop(mut self) -> Result<(), ServerError> {
         let kind = self.kind;
         let on_error = |error| ServerError::Start { kind, error };
@@ -162,17 +154,15 @@ impl Server {
         Err(ServerError::Silent { kind, last_words: self.last_words() })
     }
 
-    /// Where it serves clients.
+    /// The client address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Its process.
     pub fn process(&self) -> u32 {
         self.child.id()
     }
 
-    /// Its CPU clock.
     pub fn cpu_clock(&self) -> Result<CpuClock, Errno> {
         CpuClock::of(self.child.id())
     }
@@ -181,7 +171,7 @@ impl Server {
         Self::spawn_on(kind, program, parent, None)
     }
 
-    /// Starts a member of a cluster on its directory, which stays. It is not waited for.
+    /// Starts a cluster member on its data directory, which is not deleted. Does not wait for readiness.
     pub fn start_member(kind: Kind, program: &Path, parent: &Path, seat: &NodeConfig) -> Result<Self, ServerError> {
         let spawned = home(kind, parent).and_then(|home| Self::spawn_in(home, kind, program, seat));
         spawned.map_err(|error| ServerError::Start { kind, error })
@@ -220,7 +210,7 @@ impl Server {
         let deadline = Instant::now() + START_PATIENCE;
         while Instant::now() < deadline {
             self.check_alive()?;
-            // Until then there may be no listener, or one without a leader behind it.
+            // Until then, the server may have no listener or no leader.
             if let Ok(Ok(Answer::Message(_))) = timeout(ATTEMPT_PATIENCE, put_once(self.address, access)).await {
                 return Ok(());
             }
@@ -250,7 +240,7 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // Its id is certainly its own only while nobody has waited for it.
+        // Once the child has been reaped, its PID may belong to another process.
         if let Ok(None) = self.child.try_wait() {
             let _ = killpg(self.pid(), Signal::SIGKILL);
             let _ = self.child.wait();
@@ -258,19 +248,19 @@ impl Drop for Server {
     }
 }
 
-/// A directory for what a server writes, and for its data if it has no other.
+/// Creates a directory for a server's log, and for its data unless another is given.
 fn home(kind: Kind, parent: &Path) -> io::Result<TempDir> {
     fs::create_dir_all(parent)?;
     tempfile::Builder::new().prefix(&format!("{kind}-")).tempdir_in(parent)
 }
 
-/// The first line that the program prints when asked for its version.
+/// The first line of the program's `--version` output.
 pub fn version(program: &Path) -> io::Result<String> {
     let output = Command::new(program).arg("--version").stdin(Stdio::null()).output()?;
     Ok(String::from_utf8_lossy(&output.stdout).lines().next().unwrap_or_default().to_owned())
 }
 
-/// Whether `/readyz` answers that all is well.
+/// Whether `/readyz` returns 200.
 async fn says_ready(server: SocketAddr) -> io::Result<bool> {
     let mut socket = TcpStream::connect(server).await?;
     socket.write_all(b"GET /readyz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").await?;
@@ -291,7 +281,7 @@ mod tests {
     use super::*;
 
     fn shell(kind: Kind) -> io::Result<Server> {
-        // `/bin/sh --data-dir=…` ends at once with a complaint about its option.
+        // `/bin/sh --data-dir=…` exits immediately with an invalid-option error.
         Server::spawn(kind, Path::new("/bin/sh"), &std::env::temp_dir())
     }
 
@@ -331,7 +321,7 @@ mod tests {
                 assert_eq!(&request, b"GET /readyz HTTP");
                 socket.write_all(format!("{answer}\r\n\r\n").as_bytes()).await.expect("a reader");
                 socket.shutdown().await.expect("a reader");
-                // What is not read would turn the end into a reset.
+                // Closing with unread data would send a TCP reset.
                 socket.read_to_end(&mut Vec::new()).await.expect("the rest of the request");
             });
             assert_eq!(says_ready(address).await.expect("an answer"), ready, "{answer}");

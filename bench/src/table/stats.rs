@@ -1,18 +1,16 @@
 //! Medians over rounds, and ratios between servers.
 
-/// The middle and the ends of what several rounds measured.
+/// Median, minimum and maximum across rounds.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Spread {
-    /// Half of the rounds are at or below it; with an even number of them, the mean of the two in the middle.
+    /// With an even number of rounds, the mean of the two middle values.
     pub median: f64,
-    /// The smallest.
     pub min: f64,
-    /// The largest.
     pub max: f64,
 }
 
 impl Spread {
-    /// The spread of the values, if there are any.
+    /// Returns `None` if `values` is empty.
     pub fn of(values: &[f64]) -> Option<Self> {
         let mut sorted = values.to_vec();
         sorted.sort_by(f64::total_cmp);
@@ -26,7 +24,7 @@ impl Spread {
     }
 }
 
-/// Round by round, how many times theirs is ours. Rounds in which theirs is nothing have no ratio.
+/// The per-round ratio `ours / theirs`. Rounds in which `theirs` is zero are skipped.
 pub fn ratios(ours: &[f64], theirs: &[f64]) -> Vec<f64> {
     ours.iter().zip(theirs).filter(|(_, theirs)| 0.0 < **theirs).map(|(ours, theirs)| ours / theirs).collect()
 }

@@ -1,6 +1,6 @@
-//! Alarms: listing, raising and lowering them, and what a raised one forbids.
+//! Applies alarm requests and rejects the commands that an active alarm forbids.
 //!
-//! Invariant: what is refused for an alarm is refused alike on every member, because the alarm is in the log, too.
+//! Invariant: alarms are replicated through the Raft log, so every member rejects the same commands.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -11,7 +11,7 @@ use crate::command::{AlarmAction, AlarmKind, AlarmRequest, Command};
 use crate::quota;
 use crate::reply::{Rejected, Reply};
 
-/// Why a command is refused as long as some alarm is raised. Diverging data weigh more than a full store.
+/// The rejection that an active alarm causes for `command`, if any. CORRUPT takes precedence over NOSPACE.
 pub(super) fn refuse(alarms: &Alarms, command: &Command) -> Option<Rejected> {
     if alarms.any(AlarmKind::Corrupt) && touches_data(command) {
         return Some(Rejected::Corrupt);
@@ -49,7 +49,6 @@ fn grows(command: &Command) -> bool {
     }
 }
 
-/// Carries out an alarm request.
 pub(super) fn apply(alarms: &Alarms, request: &AlarmRequest) -> Step {
     let alarm = Alarm { member: request.member, kind: request.alarm };
     let answer = |listed: Vec<Alarm>| Step::answer(Reply::Alarms(listed));
@@ -60,7 +59,8 @@ pub(super) fn apply(alarms: &Alarms, request: &AlarmRequest) -> Step {
         AlarmAction::Activate => changed(alarm, Write::AlarmRaised(alarm)),
         AlarmAction::Deactivate if alarms.contains(alarm) => changed(alarm, Write::AlarmLowered(alarm)),
         AlarmAction::Deactivate => answer(Vec::new()),
-        // The etcd that took such a request ended; the others, and itself at its next start, pass over it.
+        // An etcd member that accepts such a request exits. The other members skip it, as does that member after a
+        // restart.
         AlarmAction::Unknown(_) => answer(Vec::new()),
     }
 }

@@ -1,7 +1,7 @@
-//! Users, roles and the switch, in the log.
+//! Applies auth commands: users, roles, and enabling or disabling authentication.
 //!
-//! Users and roles are kept whether authentication is on or not, as etcd keeps them, so that all members know the same ones when it is switched on. Invariant: each change of
-//! them counts the store's revision up by one, with its last write.
+//! As in etcd, users and roles are maintained even while authentication is disabled, so all members agree on them when
+//! it is enabled. Invariant: each change to them increments the auth revision by one, in its last write.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -15,19 +15,20 @@ use crate::command::{
 };
 use crate::reply::{Rejected, Reply};
 
-/// Where a new cluster's store begins.
+/// The auth revision of a new cluster.
 const FIRST_REVISION: u64 = 1;
-/// What the store's tables take as a key.
+/// The maximum key length of the backend's tables.
 const NAME_BYTES_MAX: usize = 511;
 
 type Changed = Result<Vec<AuthWrite>, Rejected>;
 
-/// Begins the store, if nothing has yet. etcd's members do so by themselves when they are founded; those that get their store from another one count on finding a revision.
+/// Initializes the auth revision if it is unset. etcd members do this on their own at bootstrap, and those that receive
+/// a snapshot expect to find a revision in it.
 pub(super) fn begin(auth: &AuthStore) -> Option<Write> {
     (auth.revision() == 0).then_some(Write::Auth(AuthWrite::Revision(FIRST_REVISION)))
 }
 
-/// Carries out a command about users, roles or the switch. It is never worked off in slices.
+/// Applies an auth command. It always completes in one step.
 #[must_use]
 pub fn auth_command(auth: &AuthStore, command: AuthCommand) -> Step {
     let changed = match command {
@@ -100,7 +101,7 @@ fn permissions(auth: &AuthStore, role: &str) -> Result<Vec<Permission>, Rejected
     Ok(alloc::vec![Permission { kind: PermissionKind::ReadWrite, key: Bytes::new(), range_end }])
 }
 
-/// The switch alone does not count the revision up.
+/// Enabling authentication does not increment the auth revision.
 fn enable(auth: &AuthStore) -> Changed {
     if auth.is_enabled() {
         return Ok(Vec::new());
@@ -112,7 +113,7 @@ fn enable(auth: &AuthStore) -> Changed {
     Ok(alloc::vec![AuthWrite::Enabled(true)])
 }
 
-/// Whoever took the request has compared the password.
+/// The member that received the request has already verified the password.
 fn authenticate(auth: &AuthStore, name: String, prefix: String) -> Changed {
     if !auth.is_enabled() {
         return Err(Rejected::AuthNotEnabled);
@@ -150,7 +151,7 @@ fn change_password(auth: &AuthStore, request: &UserChangePassword) -> Changed {
     Ok(alloc::vec![AuthWrite::User(User { password, ..known.clone() }), AuthWrite::TokensVoid(request.name.clone())])
 }
 
-/// The role of root need not exist.
+/// The root role can be granted even if it does not exist.
 fn grant_role(auth: &AuthStore, name: &str, role: String) -> Changed {
     let mut known = known_user(auth, name)?.clone();
     if role != ROOT {
@@ -201,7 +202,8 @@ fn grant_permission(auth: &AuthStore, request: RoleGrantPermission) -> Changed {
     }
     let mut role = known_role(auth, &request.name)?.clone();
     let place = role.permissions.partition_point(|own| own.key < given.key);
-    // Only the first one under a key is changed, as by etcd: what its members allow is not to differ from ours.
+    // Like etcd, update only the first permission with this key. Otherwise etcd members and detcd members could end up
+    // allowing different things.
     match role.permissions.get_mut(place) {
         Some(own) if own.key == given.key && own.range_end == given.range_end => own.kind = given.kind,
         _ => insert_permission(&mut role.permissions, given),
@@ -223,7 +225,7 @@ fn user(user: User) -> Vec<AuthWrite> {
     alloc::vec![AuthWrite::User(user)]
 }
 
-/// A user without a role, if they have it.
+/// A copy of `user` without `role`, or `None` if the user does not have the role.
 fn without(user: &User, role: &str) -> Option<User> {
     let roles = user.roles.iter().filter(|own| *own != role).cloned().collect();
     user.has(role).then(|| User { roles, ..user.clone() })
@@ -233,13 +235,14 @@ fn check_name(name: &str) -> Result<(), Rejected> {
     if NAME_BYTES_MAX < name.len() { Err(Rejected::InvalidAuthManagement) } else { Ok(()) }
 }
 
-/// A password's hash from the log's base64. Logs from before etcd 3.5 have passwords themselves and no hash; those users need new ones.
+/// Decodes the base64 password hash of a log entry. Entries from before etcd 3.5 carry the plaintext password and no
+/// hash; those users need a new password.
 fn hash(base64: &str) -> Result<Bytes, Rejected> {
     decode_base64(base64.as_bytes()).ok_or(Rejected::NoPasswordUser)
 }
 
 fn decode_base64(text: &[u8]) -> Option<Bytes> {
-    // Go's decoder passes over line ends.
+    // Go's decoder ignores line breaks.
     let text: Vec<u8> = text.iter().copied().filter(|byte| !b"\r\n".contains(byte)).collect();
     let digits = text.strip_suffix(b"==").or_else(|| text.strip_suffix(b"=")).unwrap_or(&text);
     let mut bytes = Vec::with_capacity(text.len() / 4 * 3);

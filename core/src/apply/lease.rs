@@ -1,7 +1,7 @@
-//! Leases in the log: granted, remembered, revoked.
+//! Applies lease grants, checkpoints and revocations.
 //!
-//! Nothing here knows a clock; when a lease is over is for the leader's lessor to say. A revocation deletes the lease's keys in their
-//! order and the lease itself, all in one outcome. Invariant: a lease goes with its keys, and keys with their lease.
+//! This module has no clock: the leader's lessor decides when a lease expires. A revocation deletes the lease's keys in
+//! key order, and the lease itself, in one outcome. Invariant: a lease and its keys are deleted together.
 
 use alloc::vec::Vec;
 
@@ -15,7 +15,7 @@ use crate::mvcc::View;
 use crate::mvcc::pending_writes::PendingWrites;
 use crate::reply::{LeaseGranted, Rejected, Reply};
 
-/// Grants a lease. The order of the checks is etcd's.
+/// Grants a lease. The checks run in the same order as in etcd.
 pub(super) fn grant(view: &impl View, request: &LeaseGrantRequest) -> Step {
     let LeaseGrantRequest { ttl, id } = *request;
     if id == LeaseId(0) {
@@ -31,14 +31,14 @@ pub(super) fn grant(view: &impl View, request: &LeaseGrantRequest) -> Step {
     Step::wrote(Reply::LeaseGrant(LeaseGranted { id, ttl: row.ttl }), Write::Lease(row))
 }
 
-/// Remembers how long leases have left. One that has gone meanwhile is passed over.
+/// Persists the remaining TTLs of leases. A lease that was revoked in the meantime is skipped.
 pub(super) fn checkpoint(view: &impl View, request: &LeaseCheckpointRequest) -> Step {
     let row = |id, remaining| view.lease(id).map(|row| Write::Lease(LeaseRow { remaining, ..row }));
     let writes = request.checkpoints.iter().filter_map(|each| row(each.id, each.remaining_ttl)).collect();
     Step::Done(Outcome { reply: Ok(Reply::Empty), writes, events: Vec::new() })
 }
 
-/// A revocation under way.
+/// A revocation in progress.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub(super) struct RevokeRun {
     id: LeaseId,
@@ -50,12 +50,11 @@ impl RevokeRun {
         Self { id: request.id, after: None }
     }
 
-    /// Which lease.
     pub(super) const fn id(&self) -> LeaseId {
         self.id
     }
 
-    /// Deletes keys until the budget is used up or none is left; then answers.
+    /// Deletes keys until the budget is exhausted. Returns the reply once no key is left.
     pub(super) fn advance(
         &mut self,
         view: &impl View,

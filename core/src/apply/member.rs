@@ -1,7 +1,7 @@
-//! Membership: who joins, and what members tell of themselves.
+//! Applies membership changes and the attributes that members publish.
 //!
-//! A refused change is an answer; the log entry is then spent without effect, and Raft must be told that nothing changed.
-//! Invariant: what a member row says follows from the log alone.
+//! A rejected change consumes its log entry without effect, and the caller must tell Raft that the configuration is
+//! unchanged. Invariant: member rows depend only on the Raft log.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -13,8 +13,8 @@ use crate::ids::MemberId;
 use crate::membership::{ConfChange, ConfChangeKind, Member, Membership};
 use crate::reply::{Rejected, Reply};
 
-/// Carries out a membership change, with the checks that etcd makes once more when it is applied. It is never worked off in
-/// slices, so whoever has to know the members behind a log can ask without a view.
+/// Applies a membership change, repeating the checks that etcd makes at apply time. It always completes in one step and
+/// needs no view, so it can also be used to derive the membership from a Raft log.
 #[must_use]
 pub fn conf_change(membership: &Membership, change: ConfChange) -> Step {
     let ConfChange { node, kind, .. } = change;
@@ -27,7 +27,7 @@ pub fn conf_change(membership: &Membership, change: ConfChange) -> Step {
         }
         ConfChangeKind::AddVoter(member) => add(membership, Member { is_learner: false, ..member }),
         ConfChangeKind::AddLearner(member) => {
-            // An id or a URL that is taken is the better reason.
+            // A duplicate ID or peer URL takes precedence over the learner limit.
             match add(membership, Member { is_learner: true, ..member }) {
                 Step::Done(outcome) if outcome.reply.is_ok() && membership.learners_max() <= membership.learners() => {
                     Step::refuse(Rejected::TooManyLearners)
@@ -77,7 +77,7 @@ fn change_known(
     }
 }
 
-/// The change, answered by the members after it.
+/// Emits `write` and replies with the resulting member list.
 fn wrote(membership: &Membership, write: Write) -> Step {
     let mut after = membership.clone();
     after.on_write(&write);
@@ -85,8 +85,8 @@ fn wrote(membership: &Membership, write: Write) -> Step {
     Step::Done(Outcome { reply: Ok(Reply::Members(members)), writes: vec![write], events: Vec::new() })
 }
 
-/// Notes a member's name and client URLs. A member that has left is passed over: it may have published just before. The first that is said in a cluster begins its
-/// auth store, too.
+/// Records a member's name and client URLs. A removed member is skipped, because it may have published just before its
+/// removal. The first publish in a cluster also initializes the auth store.
 pub(super) fn attributes(membership: &Membership, auth: &AuthStore, request: ClusterMemberAttrSetRequest) -> Step {
     let ClusterMemberAttrSetRequest { member: id, name, client_urls } = request;
     match membership.get(id) {

@@ -1,9 +1,13 @@
-//! The one door between the log and the store: a view and a command in, an outcome out.
+//! The state machine: turns a committed command and a view of the store into an outcome.
 //!
-//! Every member runs this same code for every committed entry, whether it leads, follows or replays its log. An outcome
-//! is data: the reply, the rows to write, the events to tell. The shell puts the writes and the applied index into one
-//! transaction of the store. Invariants: apply is a function of the view and the command; a command that is not finished
-//! has changed nothing; one that this version cannot carry out stops the member instead of being skipped.
+//! Every member runs this code for every committed entry, as leader, as follower and during log replay. An outcome is
+//! plain data: the reply, the rows to write and the watch events. The I/O layer commits the writes and the applied
+//! index in one backend transaction.
+//!
+//! Invariants:
+//! - Apply is a pure function of the view and the command.
+//! - An unfinished command has changed nothing.
+//! - A command that this version does not support stops the member. It is never skipped.
 
 use alloc::boxed::Box;
 use alloc::string::String;
@@ -30,29 +34,28 @@ pub use member::conf_change;
 
 use lease::RevokeRun;
 
-/// What applying one command comes to.
+/// The result of applying one command.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct Outcome {
-    /// The answer, the same on every member.
+    /// Identical on every member.
     pub reply: Result<Reply, Rejected>,
-    /// What changes in the store, in order. Rows and tombstones come in the order of their revisions.
+    /// The changes to the store, in order. Rows and tombstones are in revision order.
     pub writes: Vec<Write>,
-    /// What watchers learn, in order: one event for each row or single tombstone.
+    /// Watch events, in order: one for each row or individual tombstone.
     pub events: Vec<Event>,
 }
 
-/// How far an application has come.
+/// The result of one apply step.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub enum Step {
-    /// Advance it again; nothing is visible yet.
+    /// Advance again. Nothing is visible yet.
     More,
-    /// It is done.
     Done(Outcome),
-    /// This version cannot carry the command out: the member must stop. The text names it.
+    /// This version does not support the command, so the member must stop. The string describes the command.
     Unbuilt(&'static str),
 }
 
-/// One command being applied. Between its slices the view must not change.
+/// A command being applied. The view must not change between steps.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct ApplyRun {
     task: Task,
@@ -70,27 +73,27 @@ enum Task {
 }
 
 impl ApplyRun {
-    /// Begins to apply an entry's request, or a command that nobody's name is on; nothing is looked at yet.
+    /// Starts applying an entry's request, or a bare command without a user. Reads nothing yet.
     #[must_use]
     pub fn begin(request: impl Into<Request>) -> Self {
         let Request { header, command } = request.into();
         Self { task: Task::Begun(AuthInfo { username: header.username, revision: header.auth_revision }, command) }
     }
 
-    /// Begins a transaction that only reads, outside the log: no alarm forbids it.
+    /// Starts a read-only transaction outside the Raft log. Alarms do not block it.
     #[must_use]
     pub fn begin_read(request: TxnRequest) -> Self {
         assert!(request.is_read_only(), "what writes goes through the log");
         Self { task: Task::of(Command::Txn(request)) }
     }
 
-    /// Begins to apply a membership change.
+    /// Starts applying a membership change.
     #[must_use]
     pub const fn begin_conf_change(change: ConfChange) -> Self {
         Self { task: Task::ConfChange(change) }
     }
 
-    /// Works on up to `budget` keys or operations. Must not be called again once it is done.
+    /// Processes up to `budget` keys or operations. Must not be called after completion.
     pub fn advance<V: View>(&mut self, view: &V, mut budget: usize) -> Result<Step, V::Fault> {
         assert!(0 < budget, "a step without budget would never end");
         if let Task::Begun(info, command) = &mut self.task {
@@ -137,7 +140,7 @@ impl ApplyRun {
         }
     }
 
-    /// Hands out the draft, or drops it if the command was refused.
+    /// Turns the pending writes into the outcome, or discards them if the command was rejected.
     fn finish(&mut self, reply: Result<Reply, Rejected>) -> Step {
         let (draft, revoked) = match core::mem::replace(&mut self.task, Task::Finished) {
             Task::Delete(_, draft) | Task::Txn(_, draft) => (draft, None),
@@ -166,7 +169,7 @@ impl Task {
     }
 }
 
-/// Carries out a command that touches a bounded number of keys.
+/// Applies a command that touches a bounded number of keys.
 fn apply_once<V: View>(view: &V, command: Command) -> Result<Step, V::Fault> {
     Ok(match command {
         Command::Put(request) => apply_put(view, &request)?,

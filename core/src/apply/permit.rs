@@ -1,7 +1,8 @@
-//! Who may do what: the one function that decides, over each operation as it will be carried out.
+//! Authorization: the single permission check for every operation.
 //!
-//! Apply asks it for every command, since users may have changed since the request was taken. Whatever does not go through the log – reads, watches, renewals – is asked for where it is
-//! served. Invariant: for a command, the answer follows from the log alone, so that all members carry out the same.
+//! Apply checks every command, because users and roles may have changed since the request was accepted. Operations that
+//! bypass the Raft log (reads, watches, lease renewals) are checked where they are served. Invariant: the decision for
+//! a command depends only on the Raft log, so all members apply the same commands.
 
 use bytes::Bytes;
 
@@ -12,52 +13,52 @@ use crate::mutants::mutated;
 use crate::mvcc::View;
 use crate::reply::Rejected;
 
-/// Keys of a lease that are looked at together.
+/// The number of a lease's keys that are fetched at a time.
 const LEASE_KEYS_STEP: usize = 1_024;
 
-/// What somebody wants to do.
+/// The operation to authorize.
 #[derive(Clone, Copy, Debug)]
 pub enum Action<'a> {
-    /// Have a committed command carried out.
+    /// Apply a committed command.
     Apply(&'a Command),
     /// Read a range.
     Range(&'a RangeRequest),
-    /// Run a transaction that only reads.
+    /// Run a read-only transaction.
     ReadTxn(&'a TxnRequest),
-    /// Learn of the changes of a range, which is given as the request has it.
+    /// Watch a range, encoded as in the request.
     Watch {
         /// The first key.
         key: &'a [u8],
         /// As in [`RangeRequest::range_end`].
         range_end: &'a [u8],
     },
-    /// Renew a lease: its keys live on.
+    /// Renew a lease, which keeps its keys alive.
     RenewLease(LeaseId),
-    /// Learn which keys a lease has.
+    /// List the keys of a lease.
     ReadLease(LeaseId),
-    /// Learn that there are these keys.
+    /// Learn that these keys exist.
     ReadKeys(&'a [Bytes]),
-    /// What needs no right, but a name.
+    /// Requires an authenticated user, but no permission.
     BeKnown,
-    /// What only an administrator may do.
+    /// Requires the root role.
     Administer,
 }
 
-/// Why somebody may not do something, for those who look after the rights.
+/// Why access was denied, with details for operators.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Denial {
-    /// Why, as etcd has it.
+    /// The error that etcd returns.
     pub why: Rejected,
-    /// The keys that are the cause, if it is about some.
+    /// The keys that caused the denial, if any.
     pub keys: Option<DeniedKeys>,
 }
 
-/// Keys that somebody may not read or write.
+/// A key range to which access was denied.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct DeniedKeys {
-    /// What was to be done with them.
+    /// The requested access.
     pub access: Access,
-    /// The first one.
+    /// The first key.
     pub key: Bytes,
     /// As in [`RangeRequest::range_end`].
     pub range_end: Bytes,
@@ -71,10 +72,10 @@ impl From<Rejected> for Denial {
 
 type Checked = Result<(), Denial>;
 
-/// Whether somebody may do this.
+/// Checks whether the user in `info` may perform `action`.
 ///
 /// # Errors
-/// Why not.
+/// The reason for the denial.
 pub fn check(view: &impl View, info: &AuthInfo, action: Action<'_>) -> Checked {
     let auth = view.auth();
     if !auth.is_enabled() {
@@ -93,7 +94,7 @@ pub fn check(view: &impl View, info: &AuthInfo, action: Action<'_>) -> Checked {
         Action::ReadLease(_) | Action::ReadKeys(_) if mutated!(LeaseKeysUnchecked) => check_name(info),
         Action::RenewLease(id) => check_name(info).and_then(|()| check_lease(view, info, Access::Write, id)),
         Action::ReadLease(id) => check_name(info).and_then(|()| check_lease(view, info, Access::Read, id)),
-        // As for a lease, whoever administers may, however old their token is.
+        // As with leases, an administrator passes even with a token from an old auth revision.
         Action::ReadKeys(_) if auth.check_admin(info).is_ok() => Ok(()),
         Action::ReadKeys(keys) => keys.iter().try_for_each(|key| check_keys(view, info, Access::Read, key, b"")),
         Action::BeKnown => check_name(info),
@@ -122,7 +123,7 @@ fn check_applied(view: &impl View, info: &AuthInfo, command: &Command) -> Checke
         Command::LeaseRevoke(_) if mutated!(RevokeUnchecked) => Ok(()),
         Command::LeaseRevoke(request) => check_lease(view, info, Access::Write, request.id),
         Command::Auth(command) => check_command(view.auth(), info, command),
-        // Whoever took the request has asked for an administrator, or for a name.
+        // The member that received the request has already required an administrator or an authenticated user.
         Command::Compaction(_)
         | Command::LeaseGrant(_)
         | Command::LeaseCheckpoint(_)
@@ -140,7 +141,7 @@ fn check_range(view: &impl View, info: &AuthInfo, request: &RangeRequest) -> Che
 
 fn check_put(view: &impl View, info: &AuthInfo, request: &PutRequest) -> Checked {
     check_keys(view, info, Access::Write, &request.key, b"")?;
-    // Whoever may not end a lease may not hang keys on it either.
+    // Attaching a key to a lease requires permission to revoke the lease.
     if !mutated!(AttachUnchecked) {
         check_lease(view, info, Access::Write, request.lease)?;
     }
@@ -157,7 +158,7 @@ fn check_delete(view: &impl View, info: &AuthInfo, request: &DeleteRangeRequest)
     if *prev_kv && !mutated!(PrevUnchecked) { check_keys(view, info, Access::Read, key, range_end) } else { Ok(()) }
 }
 
-/// Both lists count, whichever will run.
+/// Checks both branches, regardless of which one will run.
 fn check_txn(view: &impl View, info: &AuthInfo, request: &TxnRequest) -> Checked {
     for compare in request.compare.iter().filter(|_| !mutated!(CompareUnchecked)) {
         check_keys(view, info, Access::Read, &compare.key, &compare.range_end)?;
@@ -173,7 +174,7 @@ fn check_txn(view: &impl View, info: &AuthInfo, request: &TxnRequest) -> Checked
     })
 }
 
-/// To end a lease is to delete its keys, and to renew it is to keep them.
+/// Revoking a lease deletes its keys and renewing it keeps them, so access is checked on each attached key.
 fn check_lease(view: &impl View, info: &AuthInfo, access: Access, id: LeaseId) -> Checked {
     if view.lease(id).is_none() || view.auth().check_admin(info).is_ok() {
         return Ok(());

@@ -1,8 +1,9 @@
-//! Ranges that end before they begin, or where they begin: which of them etcd allows.
+//! Reproduces etcd's permission check for inverted and empty ranges (`end <= begin`).
 //!
-//! Such a range holds no key, but a transaction with one in it is refused or carried out as a whole, so that all members must agree. etcd looks for a permission that holds the first key, in
-//! an interval tree whose search passes over some nodes if the range is inverted. What is found depends on the shape of the tree, so this is the same tree: red and black as in Cormen's
-//! book, filled in the order of roles and permissions.
+//! Such a range contains no key, but a transaction that includes one is rejected or applied as a whole, so all members
+//! must agree. etcd searches an interval tree for a permission that contains the first key, and the search skips some
+//! nodes if the range is inverted. The result depends on the shape of the tree, so this module builds the same one: a
+//! CLRS red-black tree, filled in the order of roles and permissions.
 
 use alloc::boxed::Box;
 
@@ -20,7 +21,8 @@ struct Node<'a> {
     sides: [Tree<'a>; 2],
 }
 
-/// Whether etcd finds the first key of an inverted range in one of those that are permitted, given in the order of roles and permissions.
+/// Whether etcd's search finds the first key of an inverted range in `permitted`, which is in the order of roles and
+/// permissions.
 pub(super) fn is_allowed<'a>(permitted: impl Iterator<Item = Range<'a>>, begin: &[u8], end: &[u8]) -> bool {
     let mut tree = None;
     for range in permitted {
@@ -38,7 +40,7 @@ fn insert<'a>(tree: Tree<'a>, range: Range<'a>) -> Box<Node<'a>> {
     balance(node, side)
 }
 
-/// Mends two red nodes in a row below this one, of which the upper one is on this side.
+/// Fixes two consecutive red nodes below `node`, the upper of which is its child on `side`.
 fn balance(mut node: Box<Node<'_>>, side: usize) -> Box<Node<'_>> {
     let other = 1 - side;
     let Some(parent) = node.sides[side].take_if(|parent| parent.is_red && parent.sides.iter().any(is_red)) else {
@@ -62,7 +64,7 @@ fn is_red(tree: &Tree<'_>) -> bool {
     tree.as_ref().is_some_and(|node| node.is_red)
 }
 
-/// Turns the tree so that the node on this side is on top.
+/// Rotates the subtree so that the child on `side` becomes its root.
 fn lift(mut node: Box<Node<'_>>, side: usize) -> Box<Node<'_>> {
     let mut top = node.sides[side].take().expect("a red node is there");
     node.sides[side] = top.sides[1 - side].take();
@@ -76,7 +78,8 @@ fn finds(tree: &Tree<'_>, begin: &[u8], end: &[u8]) -> bool {
         return finds(&node.sides[LEFT], begin, end);
     }
     let is_before = |range_end| End::Before(begin) < range_end;
-    // Behind this range, the search goes on only if it meets what lies between here and the last end below.
+    // Past this node's range, the search continues only if the query overlaps the span from the node's start to the
+    // maximum end in its subtree.
     is_before(node.range.end)
         || is_before(last_end(node)) && node.range.begin < end && node.sides.iter().any(|side| finds(side, begin, end))
 }
@@ -91,7 +94,8 @@ mod tests {
 
     use super::*;
 
-    /// etcd's own tree says the same: `TestInvertedRanges` in `tests/conformance/internal/refusals` holds the other half.
+    /// The checksum of etcd's own results. `TestInvertedRanges` in `tests/conformance/internal/refusals` computes it
+    /// with etcd's interval tree.
     const SAID_BY_ETCD: u32 = 2_305_727_922;
 
     #[test]

@@ -1,18 +1,20 @@
-//! The order of a role's permissions where several have the same first key.
+//! Reproduces etcd's ordering of a role's permissions that share a first key.
 //!
-//! It counts: a grant replaces the first one under its key, or adds one. etcd sorts them by that key alone, with Go's sort, which leaves the order of equal ones to its steps. So these are the
-//! same steps, those of a pattern-defeating quicksort: members that ordered otherwise would soon allow something else.
+//! The order matters because a grant either replaces the first permission with its key or adds a new one. etcd sorts by
+//! that key alone with Go's unstable sort, so the order of equal keys depends on the algorithm. This module therefore
+//! follows the same steps (pattern-defeating quicksort). Members that ordered them differently would soon allow
+//! different things.
 
 use alloc::vec::Vec;
 
 use crate::command::Permission;
 
-/// So few, in a part or in all, are sorted by insertion, which keeps the order of equal ones.
+/// Slices up to this length use insertion sort, which is stable.
 const INSERTED_MAX: usize = 12;
-/// With more, the last one is moved to its place like by insertion, too.
+/// Above this length, Go's sort also moves the appended element into place as insertion sort would.
 const SPLIT_MAX: usize = 49;
 
-/// Adds a permission to those of a role.
+/// Inserts a permission into a role's sorted permissions.
 pub(crate) fn insert(permissions: &mut Vec<Permission>, given: Permission) {
     permissions.push(given);
     let count = permissions.len();
@@ -38,7 +40,7 @@ fn sort(all: &mut [Permission], mut from: usize, mut to: usize) {
             return;
         }
         if 0 < from && all[pivot].key <= all[from - 1].key {
-            // What equals the part before has its place.
+            // Elements equal to the end of the preceding partition are already in place.
             (from, _) = split(all, from, to, pivot, |one, pivot| one.key <= pivot.key);
             continue;
         }
@@ -59,7 +61,7 @@ fn sort(all: &mut [Permission], mut from: usize, mut to: usize) {
     insertion(&mut all[from..to]);
 }
 
-/// The median of three, and whether they were in order.
+/// The index of the median of three samples, and whether the samples were in ascending order.
 fn pivot(all: &[Permission], from: usize, to: usize) -> (usize, bool) {
     let quarter = (to - from) / 4;
     let mut places = [1, 2, 3].map(|times| from + times * quarter);
@@ -73,7 +75,8 @@ fn pivot(all: &[Permission], from: usize, to: usize) -> (usize, bool) {
     (places[1], is_rising)
 }
 
-/// Puts the pivot first and behind it those that stay left of it. Answers where the others begin, and whether nothing had to move.
+/// Moves the pivot to the front, followed by the elements for which `stays_left` holds. Returns the index where the
+/// other elements begin, and whether the slice was already partitioned.
 fn split(
     all: &mut [Permission],
     from: usize,
@@ -98,7 +101,7 @@ fn split(
     }
 }
 
-/// Exchanges three in the middle with others, after a bad pivot. What is drawn follows from the length.
+/// After a bad pivot, swaps three elements in the middle with pseudorandom ones. The RNG is seeded with the length.
 fn shuffle(part: &mut [Permission]) {
     let length = part.len();
     let mut state = length as u64;
@@ -120,7 +123,8 @@ mod tests {
     use super::*;
     use crate::command::PermissionKind;
 
-    /// Go's sort says the same: `TestOrderOfPermissions` in `tests/conformance/internal/refusals` holds the other half.
+    /// The checksum of Go's own results. `TestOrderOfPermissions` in `tests/conformance/internal/refusals` computes it
+    /// with Go's sort.
     const ORDERED_BY_GO: u32 = 1_375_887_906;
 
     #[test]

@@ -1,7 +1,8 @@
-//! Who may do what with which keys.
+//! Permission checks on key ranges.
 //!
-//! The ranges that a user's roles allow count together: those that touch are one. The answers are etcd's, since every member gives them anew when it
-//! applies an entry, and one that answered otherwise would soon hold other data.
+//! The ranges granted by all of a user's roles are merged, so adjacent ranges count as one. The results must match
+//! etcd's: every member repeats the check when it applies an entry, and a member that decided differently would
+//! diverge.
 
 use alloc::vec::Vec;
 use core::cmp::Ordering;
@@ -13,18 +14,18 @@ use crate::mutants::mutated;
 use crate::reply::Rejected;
 use crate::types::key_range::KeyRangeEnd;
 
-/// Where a range ends.
+/// The upper bound of a range.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum End<'a> {
-    /// Before this key.
+    /// Excludes this key.
     Before(&'a [u8]),
-    /// Just behind this one.
+    /// Includes this key.
     Behind(&'a [u8]),
-    /// Nowhere.
+    /// Unbounded.
     Open,
 }
 
-/// Keys from the first one to the end.
+/// The keys from `begin` up to `end`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Range<'a> {
     pub(super) begin: &'a [u8],
@@ -32,7 +33,7 @@ pub(super) struct Range<'a> {
 }
 
 impl<'a> Range<'a> {
-    /// As requests and permissions write it.
+    /// Parses a range as encoded in requests and permissions.
     pub(super) const fn new(key: &'a [u8], range_end: &'a [u8]) -> Self {
         let end = match KeyRangeEnd::parse(range_end) {
             KeyRangeEnd::One => End::Behind(key),
@@ -45,7 +46,7 @@ impl<'a> Range<'a> {
 
 impl Ord for End<'_> {
     fn cmp(&self, other: &Self) -> Ordering {
-        // The next key after one is the same with a zero byte.
+        // The successor of a key is the key with a zero byte appended.
         let parts = |end: &Self| match *end {
             Self::Before(key) => Some(key.iter().copied().chain(None)),
             Self::Behind(key) => Some(key.iter().copied().chain(Some(0))),
@@ -72,17 +73,17 @@ impl PartialEq for End<'_> {
 
 impl Eq for End<'_> {}
 
-/// Whether a permission can be about this range.
+/// Whether a permission may be granted on this range.
 #[must_use]
 pub fn is_valid_range(key: &[u8], range_end: &[u8]) -> bool {
     !key.is_empty() && !matches!(KeyRangeEnd::parse(range_end), KeyRangeEnd::Before(end) if end <= key)
 }
 
 impl AuthStore {
-    /// Whether whoever asks may do everything.
+    /// Checks that the user has the root role.
     ///
     /// # Errors
-    /// Why not.
+    /// The user is empty, unknown, or not an administrator.
     pub fn check_admin(&self, info: &AuthInfo) -> Result<(), Rejected> {
         if !self.is_enabled() {
             return Ok(());
@@ -94,10 +95,10 @@ impl AuthStore {
         if user.has(ROOT) { Ok(()) } else { Err(Rejected::PermissionDenied) }
     }
 
-    /// Whether whoever asks may do this with all keys of a range.
+    /// Checks that the user has `access` to every key in the range.
     ///
     /// # Errors
-    /// Why not.
+    /// The user is empty, was authenticated at an old auth revision, or lacks permission.
     pub fn check(&self, info: &AuthInfo, access: Access, key: &[u8], range_end: &[u8]) -> Result<(), Rejected> {
         if !self.is_enabled() {
             return Ok(());
@@ -113,7 +114,7 @@ impl AuthStore {
         if is_allowed { Ok(()) } else { Err(Rejected::PermissionDenied) }
     }
 
-    /// Whether a user's roles together allow this with the whole range.
+    /// Whether the union of a user's roles grants `access` to the whole range.
     fn allows(&self, user: &User, access: Access, wanted: Range<'_>) -> bool {
         let permissions = user.roles.iter().filter_map(|name| self.role(name)).flat_map(|role| &role.permissions);
         let ranges = permissions.filter(|permission| is_about(permission, access));
@@ -159,7 +160,7 @@ mod tests {
 
     const BOUNDS: [&[u8]; 5] = [b"a", b"a\0", b"b", b"bb", b"c"];
 
-    /// A user `u` of revision 5 who has one role with these permissions.
+    /// An auth store at revision 5 with a user `u` whose only role has these permissions.
     fn store(permissions: Vec<Permission>) -> AuthStore {
         let mut store = AuthStore::default();
         let user = User { name: "u".to_string(), roles: vec!["r".to_string()], ..User::default() };
@@ -178,7 +179,7 @@ mod tests {
         Permission { kind, key: key.into(), range_end: range_end.into() }
     }
 
-    /// Whether a key lies in a range, by the letter.
+    /// Reference implementation of range membership.
     fn holds((begin, end): (&[u8], &[u8]), key: &[u8]) -> bool {
         match end {
             [] => key == begin,
@@ -187,7 +188,7 @@ mod tests {
         }
     }
 
-    /// Whether all keys lie in some range can only change at a bound, or just behind one.
+    /// Coverage can only change at a bound or at its successor, so checking those keys is exhaustive.
     #[test]
     fn ranges_count_together_key_by_key() {
         let ends = BOUNDS.into_iter().chain([&b""[..], b"\0"]);

@@ -1,18 +1,23 @@
-//! The leader's clockwork: when each lease ends, which to revoke now, and what to remember of the time left.
+//! The leader's lease timers: tracks deadlines and decides which leases to revoke and checkpoint.
 //!
-//! A value without a clock: every call is told the time, in milliseconds of one monotonic clock. It keeps three promises.
+//! The lessor has no clock. Each call receives the time, in milliseconds of one monotonic clock. It gives three
+//! guarantees:
 //!
-//! - **Never early.** A lease is not revoked before its time to live has passed since the last renewal that was answered. A leader that was
-//!   voted out may still answer for at most [`LessorConfig::extension`] after the last proof that it leads, and a new leader adds as much to
-//!   every lease of an earlier term; so no answer promises more than the new leader gives. Only where a checkpoint is stored it adds nothing: since then
-//!   nobody was promised more.
-//! - **Late within bounds.** By at most one tick per [`LessorConfig::revokes_max`] leases that end together; a change of leader adds at most the
-//!   extension and the time since the last checkpoint, which is at most the smaller of time to live and checkpoint interval. A leader that
-//!   ends in order, or makes room, has everything remembered before ([`Lessor::remember`]): then it adds less than a second.
-//! - **A renewal that waits goes first.** After a gap – a pause, a starved machine – renewals are waiting that could not be taken while
-//!   the clock went on (etcd issue 15247). So nothing is revoked until leadership is proved anew and the renewals had their time.
+//! - **Never early.** A lease is not revoked until its TTL has passed since the last acknowledged renewal. A deposed
+//!   leader can acknowledge renewals for at most [`LessorConfig::extension`] after it last confirmed its leadership,
+//!   and a new leader extends every lease from an earlier term by the same amount. So no acknowledgement promises more
+//!   than the new leader grants. A lease with a stored checkpoint is not extended, because no renewal was acknowledged
+//!   since the checkpoint.
+//! - **Bounded lateness.** Expiry is late by at most one tick per [`LessorConfig::revokes_max`] leases that expire
+//!   together. A leader change adds at most the extension plus the time since the last checkpoint, which is at most the
+//!   smaller of the TTL and the checkpoint interval. A leader that shuts down gracefully or transfers leadership
+//!   checkpoints all leases first ([`Lessor::remember`]), which adds less than a second.
+//! - **Queued renewals go first.** After a stall (a process pause, a starved machine), renewals are queued that could
+//!   not be processed while the clock advanced (etcd issue 15247). So nothing is revoked until leadership is confirmed
+//!   again and a grace period has passed.
 //!
-//! Invariant: a renewal is confirmed only while no checkpoint of the lease is stored or on its way, since that would outlive this leader.
+//! Invariant: a renewal is acknowledged only while no checkpoint of the lease is stored or in flight, because that
+//! checkpoint would outlive this leader.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -23,66 +28,67 @@ use crate::command::LeaseCheckpoint;
 use crate::ids::{LeaseId, Term};
 use crate::mutants::mutated;
 
-/// The durations and bounds of a lessor, durations in milliseconds.
+/// The lessor's durations, in milliseconds, and limits.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub struct LessorConfig {
-    /// What a new leader adds to every lease, and how long a proof of leadership is good for: the election timeout.
+    /// The election timeout. A new leader extends every lease by this much, and a leadership confirmation is valid for
+    /// this long.
     pub extension: u64,
-    /// Two ticks that lie further apart than this have a gap between them.
+    /// A longer interval between two ticks counts as a stall.
     pub gap: u64,
-    /// How long waiting renewals get after a gap.
+    /// How long queued renewals get to complete after a stall.
     pub grace: u64,
-    /// How long a lease is spared whose renewal waits for the log.
+    /// How long revocation is postponed while a renewal waits for Raft.
     pub hold: u64,
-    /// How often the time left of a long lease is remembered.
+    /// How often the remaining TTL of a long lease is checkpointed.
     pub checkpoint_interval: u64,
-    /// How long a revocation that may be in the log, or a checkpoint, waits to be asked for again.
+    /// The delay before retrying a checkpoint, or a revocation that may have reached the Raft log.
     pub retry: u64,
-    /// Revocations of one tick.
+    /// Maximum revocations per tick.
     pub revokes_max: usize,
-    /// Checkpoints of one tick.
+    /// Maximum checkpoints per tick.
     pub checkpoints_max: usize,
 }
 
-/// What a tick asks for.
+/// The actions that the caller must take after a tick.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct LeaseActions {
-    /// Prove that this member leads in this term, from now on.
+    /// Confirm leadership in this term, with a request issued no earlier than now.
     pub prove: Option<Term>,
-    /// Revoke these in this term.
+    /// Leases to revoke in this term.
     pub revoke: Vec<LeaseId>,
-    /// Remember these in this term.
+    /// Checkpoints to propose in this term.
     pub checkpoint: Vec<LeaseCheckpoint>,
 }
 
 /// How a revocation or checkpoint failed.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum Failure {
-    /// It never reached the log, and never will: to ask again costs nothing.
+    /// The proposal did not reach the Raft log and never will, so it can be retried at once.
     Refused,
-    /// It came through the log and had no effect, as long as an alarm stands.
+    /// The proposal was committed, but has no effect while an alarm is active.
     Rejected,
-    /// Nobody said: it may come yet.
+    /// The outcome is unknown: the proposal may still commit.
     Unanswered,
 }
 
-/// What comes of a renewal.
+/// The result of a renewal.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum Renewal {
-    /// It lives for its whole time to live, in seconds.
+    /// The lease was renewed for its full TTL.
     Renewed {
-        /// What was granted.
+        /// The granted TTL, in seconds.
         ttl: i64,
     },
-    /// There is no such lease.
+    /// The lease does not exist.
     Missing,
-    /// It is being revoked: ask again when that is over.
+    /// The lease is being revoked. Retry once the revocation has finished.
     Ending,
-    /// What is stored of its time left must be cleared through the log in this term; ask again then.
+    /// The lease's checkpoint must be cleared through the Raft log in this term. Retry afterwards.
     Clear(Term),
-    /// Leadership in this term must be proved first; ask again then.
+    /// Leadership in this term must be confirmed first. Retry afterwards.
     Prove(Term),
-    /// This member keeps no leases.
+    /// This member is not the leader.
     NotLeading,
 }
 
@@ -94,22 +100,22 @@ pub struct Lessor {
     early: EarlyGrants,
 }
 
-/// The first leases of the newest term, and when they were granted. A leader applies grants before it has taken up the leases, and no
-/// earlier leader has promised these anything.
+/// The first leases granted in the latest term, with their grant times. A leader applies grants before its lessor is
+/// promoted. These leases need no extension, because no earlier leader has renewed them.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 struct EarlyGrants {
     term: Term,
     granted: BTreeMap<LeaseId, u64>,
 }
 
-/// Early grants that are known. Later ones are taken for leases of an earlier leader.
+/// Maximum early grants to track. Further ones are treated like leases from an earlier leader.
 const EARLY_GRANTS_MAX: usize = 4_096;
 
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 enum Role {
-    /// Another leads, or nobody.
+    /// Another member is the leader, or there is none.
     Following,
-    /// This member was chosen and has not proved it.
+    /// This member was elected but has not yet confirmed its leadership.
     Gaining(Term),
     Leading(Leading),
 }
@@ -117,44 +123,42 @@ enum Role {
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 struct Leading {
     term: Term,
-    /// A moment at which this member was the leader for certain.
+    /// The latest time at which this member is known to have been the leader.
     proved: u64,
-    /// The last tick.
     ticked: u64,
-    /// Since the end of the last gap; nothing is revoked until it is resolved.
+    /// The end of the last stall. Nothing is revoked while this is set.
     doubt: Option<u64>,
     leases: BTreeMap<LeaseId, Kept>,
-    /// When each lease is to be revoked, but for those that are being revoked.
+    /// The scheduled revocation times. Excludes leases that are being revoked.
     ends: BTreeSet<(u64, LeaseId)>,
-    /// When each lease is to be remembered.
+    /// The scheduled checkpoint times.
     checkpoints: BTreeSet<(u64, LeaseId)>,
 }
 
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 struct Kept {
-    /// What was granted, in seconds.
+    /// The granted TTL, in seconds.
     ttl: i64,
-    /// The promise: it lives until then.
+    /// The lease is guaranteed to live until this time.
     deadline: u64,
-    /// When it is revoked, if nothing else happens; never before the deadline. `None`: that is under way.
+    /// The scheduled revocation time, never before the deadline. `None` while a revocation is in flight.
     end: Option<u64>,
-    /// A revocation had no answer: it may come yet.
+    /// A revocation's outcome is unknown: it may still commit.
     doomed: bool,
     checkpoint: Option<u64>,
-    /// Whether the table holds a time left.
+    /// Whether the lease table holds a remaining TTL for this lease.
     stored: bool,
-    /// Checkpoints that may still reach the table.
+    /// The number of checkpoints that may still be applied.
     under_way: u32,
 }
 
 impl Lessor {
-    /// A lessor that has no leases.
     #[must_use]
     pub const fn new(pace: LessorConfig) -> Self {
         Self { pace, role: Role::Following, early: EarlyGrants { term: Term(0), granted: BTreeMap::new() } }
     }
 
-    /// The term in which it keeps leases.
+    /// The term in which this lessor manages leases, if it is promoted.
     #[must_use]
     pub const fn leading(&self) -> Option<Term> {
         match &self.role {
@@ -163,7 +167,7 @@ impl Lessor {
         }
     }
 
-    /// Whether ticks are of no use until another one leads or a lease is granted.
+    /// Whether ticks can be skipped until the leader changes or a lease is granted.
     #[must_use]
     pub fn is_at_rest(&self) -> bool {
         match &self.role {
@@ -173,7 +177,7 @@ impl Lessor {
         }
     }
 
-    /// Time went on. `chosen` is the term in which this member leads, as far as it knows.
+    /// Advances time. `chosen` is the term in which this member believes it is the leader.
     pub fn tick(&mut self, now: u64, chosen: Option<Term>) -> LeaseActions {
         let Some(term) = chosen else {
             self.role = Role::Following;
@@ -192,7 +196,8 @@ impl Lessor {
         LeaseActions { prove, revoke, checkpoint }
     }
 
-    /// Leadership in `term` was proved, by a question that was asked at `asked`. Says whether [`Self::promote`] must follow.
+    /// Records that a request issued at `asked` confirmed leadership in `term`. Returns whether the caller must call
+    /// [`Self::promote`].
     pub fn on_proof(&mut self, term: Term, asked: u64) -> bool {
         match &mut self.role {
             Role::Gaining(gaining) => *gaining == term,
@@ -204,7 +209,7 @@ impl Lessor {
         }
     }
 
-    /// Takes up all leases of the table, which holds everything from before `term`.
+    /// Takes over all leases in the table, which must reflect every entry from before `term`.
     pub fn promote(&mut self, term: Term, asked: u64, now: u64, rows: impl Iterator<Item = LeaseRow>) {
         assert!(self.role == Role::Gaining(term), "a lessor is promoted once, by its own proof");
         assert!(asked <= now, "time goes on");
@@ -231,7 +236,7 @@ impl Lessor {
         self.role = Role::Leading(leading);
     }
 
-    /// Apply created a lease by an entry of `term`; [`Self::on_lease`] follows.
+    /// Records that an entry of `term` granted a lease. [`Self::on_lease`] must follow.
     pub fn on_granted(&mut self, id: LeaseId, term: Term, now: u64) {
         if self.early.term != term {
             self.early = EarlyGrants { term, granted: BTreeMap::new() };
@@ -241,7 +246,7 @@ impl Lessor {
         }
     }
 
-    /// Apply created a lease, or changed what is stored of it.
+    /// Records that apply created a lease or updated its checkpoint.
     pub fn on_lease(&mut self, row: LeaseRow, now: u64) {
         let pace = self.pace;
         let Role::Leading(leading) = &mut self.role else { return };
@@ -261,7 +266,7 @@ impl Lessor {
         leading.schedule_checkpoint(row.id, now, &pace);
     }
 
-    /// Apply removed a lease.
+    /// Records that apply removed a lease.
     pub fn on_removed(&mut self, id: LeaseId) {
         self.early.granted.remove(&id);
         let Role::Leading(leading) = &mut self.role else { return };
@@ -270,7 +275,7 @@ impl Lessor {
         }
     }
 
-    /// A client renews a lease. `now` must be read after the renewal was received.
+    /// Renews a lease. `now` must be read after the request was received.
     pub fn renew(&mut self, id: LeaseId, now: u64) -> Renewal {
         let pace = self.pace;
         let leading = match &mut self.role {
@@ -279,7 +284,7 @@ impl Lessor {
             Role::Following => return Renewal::NotLeading,
         };
         if leading.proved.saturating_add(pace.extension) < now && !mutated!(RenewedUnproved) {
-            // A proof may take long under a slow disk, and the client was in time.
+            // The client renewed in time, and confirming leadership can take long on a slow disk.
             leading.spare(id, now.saturating_add(pace.hold));
             return Renewal::Prove(leading.term);
         }
@@ -290,7 +295,7 @@ impl Lessor {
         };
         let needs_clear = (kept.stored || 0 < kept.under_way) && !mutated!(RemainderKept);
         if needs_clear {
-            // A renewal that waits for its clearing is not overtaken by the lease's end.
+            // Do not let the lease expire while the renewal waits for the checkpoint to be cleared.
             leading.spare(id, now.saturating_add(pace.hold));
             return Renewal::Clear(leading.term);
         }
@@ -303,8 +308,9 @@ impl Lessor {
         Renewal::Renewed { ttl }
     }
 
-    /// A revocation failed in `term`. One that was refused is due again on the next tick, or the time of a refusal – a handover to a member
-    /// that is not there – would be added to the lease's.
+    /// Records that a revocation failed in `term`. A dropped proposal is retried on the next tick. Otherwise the period
+    /// in which proposals are dropped, such as a leadership transfer to an absent member, would add to the lease's
+    /// lifetime.
     pub fn on_revoke_failed(&mut self, term: Term, id: LeaseId, why: Failure, now: u64) {
         let again = if why == Failure::Refused { now } else { now.saturating_add(self.pace.retry) };
         let Role::Leading(leading) = &mut self.role else { return };
@@ -318,7 +324,7 @@ impl Lessor {
         }
     }
 
-    /// A checkpoint failed in `term`.
+    /// Records that a checkpoint failed in `term`.
     pub fn on_checkpoint_failed(&mut self, term: Term, id: LeaseId, why: Failure, now: u64) {
         let retry = now.saturating_add(self.pace.retry);
         let Role::Leading(leading) = &mut self.role else { return };
@@ -328,13 +334,14 @@ impl Lessor {
         {
             kept.under_way -= 1;
             kept.stored |= why == Failure::Unanswered;
-            // One that may come yet is waited for: with two of them, nobody could say which one a clearing came behind.
+            // Do not retry a checkpoint that may still commit: with two in flight, it would be unclear which one a
+            // clear came after.
             leading.set_checkpoint(id, (why != Failure::Unanswered).then_some(retry));
         }
     }
 
-    /// What the leases behind `after` have left, for a leader that is about to end or to make room; at most one checkpoint's worth of them
-    /// is looked at. Answers the last one, unless it was the last of all.
+    /// Checkpoints the leases after `after`, for a leader that is about to shut down or transfer leadership. Visits at
+    /// most one batch of leases. Returns the checkpoints and the ID to resume after, or `None` if no lease is left.
     pub fn remember(&mut self, after: Option<LeaseId>, now: u64) -> (Vec<LeaseCheckpoint>, Option<LeaseId>) {
         let most = self.pace.checkpoints_max;
         let Role::Leading(leading) = &mut self.role else { return (Vec::new(), None) };
@@ -344,14 +351,15 @@ impl Lessor {
         (checkpoints, ids.last().copied().filter(|_| ids.len() == most))
     }
 
-    /// How long a lease has left, in milliseconds: zero if it is over and not revoked yet. `None`: there is none, or this member does not lead.
+    /// The remaining TTL in milliseconds, or zero if the lease has expired but is not yet revoked. `None` if the lease
+    /// does not exist or this member is not the leader.
     #[must_use]
     pub fn remaining(&self, id: LeaseId, now: u64) -> Option<u64> {
         let Role::Leading(leading) = &self.role else { return None };
         leading.leases.get(&id).map(|kept| kept.deadline.saturating_sub(now))
     }
 
-    /// All leases, the one that ends first in front. `None`: this member does not lead.
+    /// All leases, earliest deadline first. `None` if this member is not the leader.
     #[must_use]
     pub fn by_deadline(&self) -> Option<Vec<LeaseId>> {
         let Role::Leading(leading) = &self.role else { return None };
@@ -368,7 +376,7 @@ impl Kept {
 }
 
 impl Leading {
-    /// Puts the end of a lease off until then, if it is earlier and nobody is revoking it yet. It promises nobody anything.
+    /// Postpones a lease's revocation to `until`, unless it is scheduled later or in flight. The deadline is unchanged.
     fn spare(&mut self, id: LeaseId, until: u64) {
         let Some(kept) = self.leases.get_mut(&id).filter(|kept| !kept.doomed) else { return };
         if let Some(end) = kept.end.filter(|end| *end < until) {
@@ -420,7 +428,7 @@ impl Leading {
         for id in due {
             self.set_checkpoint(id, None);
             let kept = self.leases.get_mut(&id).expect("only leases are remembered");
-            // Rounded up, since what is stored may become the promise.
+            // Round up, because the stored value may become the next leader's deadline.
             let remaining_ttl = seconds_up(kept.deadline.saturating_sub(now));
             if 0 < remaining_ttl && remaining_ttl < kept.ttl {
                 kept.under_way += 1;
@@ -432,8 +440,8 @@ impl Leading {
         checkpoints
     }
 
-    /// The checkpoint of a lease that nobody is revoking. One that is over already is given a last second, since zero means all of its time;
-    /// one that has more left than was granted, by a new leader's extension, is as well off with the next one's.
+    /// Checkpoints a lease that is not being revoked. An expired lease gets one second, because zero means the full
+    /// TTL. A lease that a new leader's extension took above its TTL is skipped: the next leader's extension covers it.
     fn remember(&mut self, id: LeaseId, now: u64) -> Option<LeaseCheckpoint> {
         let kept = self.leases.get_mut(&id).filter(|kept| kept.end.is_some() && kept.under_way == 0)?;
         let remaining_ttl = seconds_up(kept.deadline.saturating_sub(now)).max(1);
@@ -445,7 +453,7 @@ impl Leading {
         Some(LeaseCheckpoint { id, remaining_ttl })
     }
 
-    /// A lease that has more left than the interval is remembered after it.
+    /// Schedules a checkpoint one interval from now if the lease outlives that interval.
     fn schedule_checkpoint(&mut self, id: LeaseId, now: u64, pace: &LessorConfig) {
         let Some(kept) = self.leases.get(&id) else { return };
         let is_long = pace.checkpoint_interval < kept.deadline.saturating_sub(now);
@@ -473,7 +481,7 @@ impl Leading {
     }
 }
 
-/// Seconds of the wire as milliseconds; none for less than zero.
+/// Converts a TTL in seconds to milliseconds. Negative values become zero.
 fn millis(seconds: i64) -> u64 {
     u64::try_from(seconds).unwrap_or(0).saturating_mul(1000)
 }

@@ -1,8 +1,9 @@
-//! Leases: keys that go when their owner falls silent.
+//! Leases: keys that are deleted when their owner stops renewing.
 //!
-//! Two parts that share nothing. The [`table`] is replicated: written by apply alone, the same on every member, durations only. The
-//! [`lessor`] is the leader's: it knows when each lease ends by the leader's clock and says which to revoke; a revocation is then a
-//! command like any other. Invariant: no lease goes but by a command in the log.
+//! There are two independent parts. The [`table`] is replicated: only apply writes it, it is identical on every member,
+//! and it holds only durations. The [`lessor`] runs on the leader: it tracks deadlines on the leader's clock and
+//! decides which leases to revoke. A revocation is then an ordinary command. Invariant: a lease is removed only by a
+//! command in the Raft log.
 
 pub mod lessor;
 pub mod table;
@@ -10,5 +11,5 @@ pub mod table;
 pub use lessor::{Failure, LeaseActions, Lessor, LessorConfig, Renewal};
 pub use table::{LeaseRow, LeaseTable};
 
-/// The longest time to live that can be granted, in seconds (etcd's limit).
+/// The maximum TTL, in seconds (etcd's limit).
 pub const TTL_SECONDS_MAX: i64 = 9_000_000_000;

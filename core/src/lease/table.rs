@@ -1,7 +1,8 @@
-//! The replicated table: which leases there are, and which keys hang on them.
+//! The replicated lease table: all leases and their attached keys.
 //!
-//! It follows from the writes of apply alone, so every member has the same one. It holds durations and no moments. Keys without a
-//! lease cost nothing here. Invariant: a key hangs on at most one lease, on one that exists, and both sides say so.
+//! It is derived only from the writes of apply, so it is identical on every member. It holds durations, never
+//! timestamps. Keys without a lease take no memory here. Invariant: a key is attached to at most one lease, that lease
+//! exists, and both maps agree.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -28,7 +29,7 @@ struct Held {
 }
 
 impl LeaseTable {
-    /// Takes in one write of apply.
+    /// Updates the table from a write produced by apply.
     pub fn on_write(&mut self, write: &Write) {
         match write {
             Write::Row { kv, .. } => self.attach(&kv.key, kv.lease),
@@ -47,7 +48,7 @@ impl LeaseTable {
         }
     }
 
-    /// The live row of `key` names `lease`. One that does not exist is passed over, as etcd does with stores that say so.
+    /// Attaches `key` to `lease`. An unknown lease is ignored, as etcd does when a stored key refers to one.
     pub fn attach(&mut self, key: &[u8], lease: LeaseId) {
         if lease == LeaseId(0) {
             return self.detach(key);
@@ -57,14 +58,14 @@ impl LeaseTable {
         }
         self.detach(key);
         if let Some(held) = self.leases.get_mut(&lease) {
-            // A copy, since the key is a slice of a whole request.
+            // Copy the key, because a slice would keep the whole request alive.
             let key = Bytes::copy_from_slice(key);
             held.keys.insert(key.clone());
             self.attached.insert(key, lease);
         }
     }
 
-    /// `key` is gone, or names no lease any more.
+    /// Detaches `key` from its lease, if it has one.
     pub fn detach(&mut self, key: &[u8]) {
         if self.attached.is_empty() {
             return;
@@ -75,13 +76,12 @@ impl LeaseTable {
         }
     }
 
-    /// A lease.
     #[must_use]
     pub fn get(&self, id: LeaseId) -> Option<LeaseRow> {
         self.leases.get(&id).map(|held| held.row(id))
     }
 
-    /// The next keys of a lease after `after`, in key order, at most so many.
+    /// Up to `max` keys of a lease after `after`, in key order.
     #[must_use]
     pub fn keys(&self, id: LeaseId, after: Option<&[u8]>, max: usize) -> Vec<Bytes> {
         let Some(held) = self.leases.get(&id) else { return Vec::new() };
@@ -89,7 +89,7 @@ impl LeaseTable {
         held.keys.range::<[u8], _>((start, Bound::Unbounded)).take(max).cloned().collect()
     }
 
-    /// All leases, by id.
+    /// All leases, ordered by ID.
     pub fn rows(&self) -> impl ExactSizeIterator<Item = LeaseRow> + '_ {
         self.leases.iter().map(|(id, held)| held.row(*id))
     }

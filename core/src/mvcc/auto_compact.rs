@@ -1,44 +1,45 @@
-//! When to compact without being asked: by age, or by a number of revisions.
+//! The auto-compaction schedule, in periodic or revision mode.
 //!
-//! Pure: it is told the time, the store's revision and whether this member leads, and says what to propose. The timing is etcd's. By age, the
-//! revision is sampled ten times a period (of an hour at most); the first compaction comes after one full period, the next ones after each period or hour. By revision, all but the
-//! newest `retention` are compacted every five minutes. Invariant: it never proposes the same revision twice in a row,
-//! and at most as many samples are kept as fit into one period.
+//! The caller passes the time, the store's revision and whether this member is the leader, and gets back the revision
+//! to propose. The timing matches etcd:
+//! - Periodic mode samples the revision ten times per interval, which is the period capped at one hour. The first
+//!   compaction runs after one full period, and later ones once per interval.
+//! - Revision mode compacts all but the latest `retention` revisions every five minutes.
+//!
+//! Invariants: the same revision is never proposed twice in a row, and the samples cover at most one period.
 
 use alloc::collections::VecDeque;
 
 /// How much history is kept.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum Retention {
-    /// What is younger than this, in milliseconds. Not zero.
+    /// Keep history younger than this, in milliseconds. Must be positive.
     Period(u64),
-    /// So many revisions. Not below zero.
+    /// Keep this many revisions. Must not be negative.
     Revisions(i64),
 }
 
-/// The longest time between two compactions by age, in milliseconds.
+/// The maximum interval between periodic compactions, in milliseconds.
 const INTERVAL_MAX: u64 = 60 * 60 * 1000;
-/// Samples per interval.
 const SAMPLES_PER_INTERVAL: u64 = 10;
-/// The time between two compactions by revision, in milliseconds.
+/// The interval between compactions in revision mode, in milliseconds.
 const REVISION_INTERVAL: u64 = 5 * 60 * 1000;
 
-/// The schedule of one member.
+/// One member's auto-compaction schedule.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct AutoCompaction {
     retention: Retention,
-    /// Revisions, oldest first, one per pause. By age only.
+    /// One revision per poll, oldest first. Periodic mode only.
     samples: VecDeque<i64>,
-    /// The last revision that was compacted.
     last: i64,
-    /// When that was, or when the schedule began.
+    /// The time of the last successful compaction, or the start of the schedule.
     succeeded: u64,
-    /// How long after that the next one may come.
+    /// The minimum delay from `succeeded` to the next compaction.
     wait: u64,
 }
 
 impl AutoCompaction {
-    /// A schedule that begins now. Times are milliseconds of any clock that only goes forward.
+    /// Starts a schedule at `now`. Times are milliseconds of any monotonic clock.
     #[must_use]
     pub fn new(retention: Retention, now: u64, current: i64) -> Self {
         let wait = match retention {
@@ -56,7 +57,7 @@ impl AutoCompaction {
         schedule
     }
 
-    /// How long to wait before each [`AutoCompaction::due`], in milliseconds.
+    /// How long to wait before each call to [`AutoCompaction::due`], in milliseconds.
     #[must_use]
     pub fn pause(&self) -> u64 {
         match self.retention {
@@ -71,7 +72,7 @@ impl AutoCompaction {
             Retention::Period(period) => {
                 let oldest = *self.samples.front().expect("the schedule began with a sample");
                 if leads && self.succeeded.saturating_add(self.wait) <= now && oldest != self.last {
-                    // The first one waits for the whole period.
+                    // Only the first compaction waits for the full period.
                     self.wait = period.min(INTERVAL_MAX);
                     Some(oldest)
                 } else {
@@ -87,7 +88,7 @@ impl AutoCompaction {
         revision
     }
 
-    /// What was proposed is compacted, by this proposal or an earlier one.
+    /// Records that `revision` is compacted, by this proposal or an earlier one.
     pub fn done(&mut self, now: u64, revision: i64) {
         self.last = revision;
         self.succeeded = now;
@@ -96,7 +97,7 @@ impl AutoCompaction {
     fn sample(&mut self, current: i64) {
         let Retention::Period(period) = self.retention else { return };
         self.samples.push_back(current);
-        // At the next look the oldest one is a period and a pause old.
+        // At the next poll, the oldest sample is one period plus one poll interval old.
         if period / self.pause() + 1 < self.samples.len() as u64 {
             self.samples.pop_front();
         }
@@ -110,7 +111,7 @@ mod tests {
     const MINUTE: u64 = 60 * 1000;
     const HOUR: u64 = 60 * MINUTE;
 
-    /// Runs for so many pauses, one revision per pause; answers when what was proposed.
+    /// Polls `pauses` times, adding one revision per poll. Returns the time and revision of each proposal.
     fn run(retention: Retention, pauses: u64, leads: impl Fn(u64) -> bool) -> alloc::vec::Vec<(u64, i64)> {
         let mut schedule = AutoCompaction::new(retention, 0, 1);
         let mut proposed = alloc::vec::Vec::new();
@@ -158,7 +159,7 @@ mod tests {
         assert_eq!(schedule.due(1, 10, true), None);
         assert_eq!(schedule.due(2, 15, false), None);
         assert_eq!(schedule.due(3, 15, true), Some(5));
-        // It failed: it is tried again.
+        // A failed compaction is retried.
         assert_eq!(schedule.due(4, 15, true), Some(5));
         schedule.done(4, 5);
         assert_eq!(schedule.due(5, 15, true), None);

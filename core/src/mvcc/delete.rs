@@ -1,7 +1,8 @@
-//! Deleting a range, in slices.
+//! Incremental range deletion.
 //!
-//! Each live key gets a tombstone with the command's revision and the next sub-revision, in key order. A delete never
-//! meets what it writes: it only goes forward. Invariant: no match makes no write, hence no revision.
+//! Each live key gets a tombstone with the command's revision and the next sub-revision, in key order. The scan only
+//! moves forward, so it never sees its own tombstones. Invariant: a delete that matches no key writes nothing and
+//! creates no revision.
 
 use alloc::vec::Vec;
 
@@ -14,7 +15,7 @@ use crate::command::DeleteRangeRequest;
 use crate::ids::Revision;
 use crate::reply::DeleteRangeReply;
 
-/// A range delete under way.
+/// A range deletion in progress.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub(crate) struct DeleteRun {
     span: KeyRange,
@@ -30,7 +31,7 @@ impl DeleteRun {
         Self { span, after: None, wants_prev: request.prev_kv, deleted: 0, prev: Vec::new() }
     }
 
-    /// Deletes until the budget is used up or nothing is left; then answers.
+    /// Deletes keys until the budget is exhausted. Returns the reply once no key is left.
     pub(crate) fn advance(
         &mut self,
         view: &impl View,

@@ -1,25 +1,29 @@
-//! Which rows a hash of the keys counts.
+//! Decides which rows are included in a KV hash (HashKV).
 //!
-//! The hash is a CRC over the stored bytes of every counted row, so two members with the same history answer the same,
-//! whatever a compaction has physically removed so far. Bytes and CRC are the store's; here is only the rule, which is
-//! etcd's: rows after the hashed revision do not count; rows at or before the compaction count only while they are still
-//! the newest of their key at the hashed revision; a tombstone at exactly the compaction never counts.
-//! Invariant: the answer for one row depends on nothing but the row, the two revisions and the index.
+//! The hash is a CRC over the stored bytes of every included row. Two members with the same history get the same hash,
+//! however far compaction has physically progressed. The store supplies the bytes and the CRC; this module holds only
+//! etcd's rules:
+//! - Rows after the hashed revision are excluded.
+//! - Rows at or before the compact revision are included only if they are the latest of their key at the hashed
+//!   revision.
+//! - A tombstone at exactly the compact revision is excluded.
+//!
+//! Invariant: the decision for a row depends only on the row, the two revisions and the index.
 
 use super::key_range::KeyRange;
 use super::view::{KeyAt, Scan, View};
 use crate::ids::Revision;
 use crate::reply::Rejected;
 
-/// The rule for one hash.
+/// The row filter for one hash.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub struct HashRule {
     /// The hashed revision.
     revision: i64,
-    /// The last compaction; -1 if there was none.
+    /// The compact revision, or -1 if there was no compaction.
     compacted: i64,
-    /// Whether any key is alive at the hashed revision. If none is, everything counts that the compaction has left (etcd
-    /// reads an empty set of kept rows as "no compaction").
+    /// Whether any key is live at the hashed revision. If none is, every row that survived compaction is included (etcd
+    /// treats an empty keep set as "no compaction").
     alive: Alive,
 }
 
@@ -29,27 +33,26 @@ enum Alive {
     Some,
 }
 
-/// What kind of row is asked about.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum RowKind {
-    /// A put.
     Put,
-    /// A delete.
     Tombstone,
 }
 
-/// The search for a live key, which decides whether a hash leaves rows out at all. It may have to look at many dead keys.
+/// The search for a live key that precedes a hash and decides whether rows are filtered at all. It may have to visit
+/// many deleted keys.
 #[derive(Clone, Debug)]
 pub struct HashStart {
     revision: i64,
     compacted: i64,
     after: Option<bytes::Bytes>,
-    /// Settled already, without a search.
+    /// Set if the result is known without a search.
     alive: Option<Alive>,
 }
 
 impl HashStart {
-    /// A hash at `asked` (zero: now). A revision below zero is lawful and hashes nothing.
+    /// Prepares a hash at revision `asked`, where zero means the current one. A negative revision is valid and hashes
+    /// nothing.
     pub const fn new(asked: i64, current: i64, compacted: i64) -> Result<Self, Rejected> {
         if asked > 0 && asked < compacted {
             return Err(Rejected::Compacted);
@@ -61,15 +64,16 @@ impl HashStart {
         Ok(Self { revision, compacted, after: None, alive: None })
     }
 
-    /// The hash that a compaction at `revision` takes on its way, before it removes a row; `previous` is the compaction
-    /// before it. A tombstone at exactly `revision` is kept by the compaction, and so counts as something alive.
+    /// Prepares the hash that a compaction at `revision` computes before it removes rows. `previous` is the previous
+    /// compact revision. The compaction keeps a tombstone at exactly `revision`, so such a tombstone counts as a live
+    /// key.
     #[must_use]
     pub const fn of_compaction(revision: i64, previous: i64, deletes_there: bool) -> Self {
         let alive = if deletes_there { Some(Alive::Some) } else { None };
         Self { revision, compacted: previous, after: None, alive }
     }
 
-    /// Looks at up to `budget` index entries; `None` means: advance it again.
+    /// Visits up to `budget` index entries. Returns `None` if it must be advanced again.
     pub fn advance(&mut self, view: &impl View, budget: usize) -> Option<HashRule> {
         if let Some(alive) = self.alive {
             return Some(HashRule { revision: self.revision, compacted: self.compacted, alive });
@@ -86,7 +90,8 @@ impl HashStart {
         Some(HashRule { revision: self.revision, compacted: self.compacted, alive })
     }
 
-    /// Whether the hashed revision deleted the key before it put it. etcd's search stops at the deletion, and takes the key for dead.
+    /// Whether the hashed revision deleted the key and then put it again. etcd's search stops at the tombstone and
+    /// treats the key as deleted.
     fn is_put_again(&self, view: &impl View, found: &KeyAt) -> bool {
         self.compacted < self.revision
             && found.facts.created == self.revision
@@ -101,15 +106,15 @@ impl HashRule {
         self.revision
     }
 
-    /// The last compaction that the hash took into account; -1 if there was none.
+    /// The compact revision that the hash accounts for, or -1 if there was no compaction.
     #[must_use]
     pub const fn compacted(&self) -> i64 {
         self.compacted
     }
 
-    /// Whether a row counts, if that can be said without its key.
+    /// Whether a row is included, if that can be decided without its key.
     ///
-    /// `None`: it counts if and only if it is still its key's newest at the hashed revision ([`HashRule::is_newest`]).
+    /// `None` means that it is included if and only if it is the latest row of its key ([`HashRule::is_newest`]).
     #[must_use]
     pub fn counts(&self, row: Revision, kind: RowKind) -> Option<bool> {
         if self.revision < row.main {
@@ -124,8 +129,8 @@ impl HashRule {
         Some(true)
     }
 
-    /// Whether the row is what its key is at the hashed revision; if no key is alive there, at the compaction, which is
-    /// what it leaves in the store.
+    /// Whether `row` is the latest row of `key` at the hashed revision. If no key is live there, the compact revision
+    /// is used instead, which selects the rows that survive compaction.
     pub fn is_newest(&self, view: &impl View, key: &[u8], row: Revision) -> bool {
         let at = if self.alive == Alive::Some { self.revision } else { self.compacted };
         view.key_at(key, Revision::end_of(at)).is_some_and(|facts| facts.modified == row)

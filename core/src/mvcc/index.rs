@@ -1,12 +1,14 @@
-//! The key index: every key's history, in memory, without values.
+//! The in-memory key index: every key's history, without values.
 //!
-//! Written only by apply, in revision order; rebuilt at start by one scan of the rows, or from its own bytes (`packed.rs`). It answers what a key was at any
-//! point from the last compaction on. It is lean, because it holds every live key: a key that was written once costs 20
-//! bytes and what of it its neighbours do not begin with (`key_map.rs`); only a second write gives it a history of its own.
-//! Keys are copied, since a slice of a request would keep the whole request alive.
+//! Only apply writes it, in revision order. At startup it is rebuilt by one scan of the rows, or loaded from its
+//! serialized form (`packed.rs`). It resolves a key at any revision since the last compaction. It holds every live key,
+//! so it is compact: a key that was written once costs 20 bytes plus the suffix that it does not share with its
+//! neighbours (`key_map.rs`). A history is allocated only on the second write. Keys are copied, because a slice of a
+//! request would keep the whole request alive.
 //!
-//! Invariants: a key's changes are in strictly rising revision order; two tombstones never follow each other; so a delete
-//! and a new put of one key in one transaction (etcd issues 18089 and 22376) are just two changes with the same `main`.
+//! Invariants: a key's changes are in strictly increasing revision order, and two tombstones are never adjacent. A
+//! delete and a put of the same key in one transaction (etcd issues 18089 and 22376) are simply two changes with the
+//! same `main`.
 
 use alloc::boxed::Box;
 use alloc::vec;
@@ -36,25 +38,25 @@ pub struct KeyIndex {
     live: usize,
 }
 
-/// One key's history: just the row that created it, or all of it.
+/// One key's history: either just the put that created it, or a full list of changes.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 enum Slot {
     Once { sub: u32, main: i64 },
     Often(Box<History>),
 }
 
-// The promise of the essay.
+// The per-key memory cost in the module documentation depends on these sizes.
 const _: () = assert!(size_of::<Slot>() == 16 && size_of::<Change>() == 16);
 
-/// A history of more than a first put.
+/// The history of a key with more than its initial put.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 struct History {
-    /// The creating revision of the first life listed; its creating row may be compacted away.
+    /// The create revision of the first listed generation. The creating row may have been compacted.
     created: i64,
-    /// The version that the first listed change made.
+    /// The key's version after the first listed change.
     version: i64,
     changes: Vec<Change>,
-    /// Which changes began the later lives: each follows a tombstone and has version 1.
+    /// The indices of the changes that start later generations. Each follows a tombstone and has version 1.
     births: Vec<u32>,
 }
 
@@ -71,48 +73,44 @@ enum Kind {
     Tombstone,
 }
 
-/// What a row says about its key when the index is rebuilt.
+/// The parts of a row that are needed to rebuild the index.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum RowMetadata<'a> {
-    /// A put.
     Put {
-        /// The key.
         key: &'a [u8],
-        /// The revision that created it.
+        /// The key's create revision.
         created: i64,
-        /// How many writes since its creation.
+        /// The number of writes since the key was created.
         version: i64,
     },
-    /// A delete.
     Tombstone {
-        /// The key.
         key: &'a [u8],
     },
 }
 
-/// Why a row cannot be part of any history: the store is damaged.
+/// Why a row cannot be part of any history. It means that the store is corrupt.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum BadRow {
-    /// It is not after the key's rows that came before it.
+    /// Its revision is not above those of the key's preceding rows.
     OutOfOrder,
-    /// Its sub-revision is negative or beyond what one transaction can hold.
+    /// Its sub-revision is negative or too large for one transaction.
     BadRevision,
 }
 
 impl KeyIndex {
-    /// How many keys are alive now.
+    /// The number of live keys.
     #[must_use]
     pub const fn live(&self) -> usize {
         self.live
     }
 
-    /// How many keys are known, alive or deleted.
+    /// The number of indexed keys, live or deleted.
     #[must_use]
     pub const fn known(&self) -> usize {
         self.keys.len()
     }
 
-    /// Notes that a transaction wrote `key`.
+    /// Records a put of `key`.
     pub fn put(&mut self, key: &[u8], at: Revision) {
         let change = Change::new(at, Kind::Put).expect("apply numbers its changes from zero");
         let Some(slot) = self.keys.get_mut(key) else {
@@ -126,7 +124,7 @@ impl KeyIndex {
         self.live += usize::from(!was_live);
     }
 
-    /// Notes that a transaction deleted `key`, which was alive.
+    /// Records the deletion of `key`, which must be live.
     pub fn delete(&mut self, key: &[u8], at: Revision) {
         let change = Change::new(at, Kind::Tombstone).expect("apply numbers its changes from zero");
         let slot = self.keys.get_mut(key).expect("apply deletes only what it found");
@@ -136,10 +134,10 @@ impl KeyIndex {
         self.live -= 1;
     }
 
-    /// Takes over one row of the store at start, in revision order. [`IndexLoader`] takes many.
+    /// Restores one row from the store at startup. Rows must be in revision order. [`IndexLoader`] does this in bulk.
     ///
-    /// The first row of a key may be a tombstone: a compaction at exactly its revision keeps it, and so must the index
-    /// (etcd issue 19179). A tombstone of a key that is dead already changes nothing.
+    /// A key's first row may be a tombstone: a compaction at exactly its revision keeps it, and so must the index (etcd
+    /// issue 19179). A tombstone for a key that is already deleted is ignored.
     pub fn restore(&mut self, at: Revision, row: RowMetadata<'_>) -> Result<(), BadRow> {
         let (key, kind) = match row {
             RowMetadata::Put { key, .. } => (key, Kind::Put),
@@ -157,13 +155,13 @@ impl KeyIndex {
         Ok(())
     }
 
-    /// What is known of a key that is alive at a point.
+    /// The metadata of `key` if it is live at revision `at`.
     #[must_use]
     pub fn get(&self, key: &[u8], at: Revision) -> Option<KeyMetadata> {
         self.keys.get(key)?.facts(at)
     }
 
-    /// The next live keys of a span.
+    /// The next chunk of live keys in a range.
     #[must_use]
     pub fn keys(&self, scan: &Scan<'_>) -> KeyChunk {
         let mut keys = Vec::new();
@@ -175,7 +173,7 @@ impl KeyIndex {
         KeyChunk { keys, visited, resume }
     }
 
-    /// How many live keys the next part of a span has.
+    /// Counts the live keys in the next chunk of a range.
     #[must_use]
     pub fn count(&self, scan: &Scan<'_>) -> CountChunk {
         let mut count = 0;
@@ -186,8 +184,8 @@ impl KeyIndex {
         CountChunk { count, visited, resume }
     }
 
-    /// Shows the live keys to `each` until it says no or the visits are used up. Answers how many entries were looked
-    /// at, and the last of them unless the span is done.
+    /// Calls `each` on live keys until it returns false or the visit limit is reached. Returns the number of entries
+    /// visited and, unless the range is exhausted, the last visited key.
     fn walk(&self, scan: &Scan<'_>, mut each: impl FnMut(Key<'_>, KeyMetadata) -> bool) -> (usize, Option<Bytes>) {
         assert!(0 < scan.keys_max && 0 < scan.visits_max, "a step without budget would never end");
         if let KeyRange { key, end: KeyRangeEnd::One } = scan.span {
@@ -219,7 +217,7 @@ impl KeyIndex {
 }
 
 impl Slot {
-    /// The slot of a key's first surviving row.
+    /// Creates a slot from a key's first surviving row.
     fn first(change: Change, row: RowMetadata<'_>) -> Self {
         let (created, version) = match row {
             RowMetadata::Put { created, version, .. } => (created, version),
@@ -238,7 +236,7 @@ impl Slot {
         }
     }
 
-    /// Adds what a further row of the store says.
+    /// Appends a further row restored from the store.
     fn restore(&mut self, change: Change) -> Result<(), BadRow> {
         let last = self.last();
         if last.at() >= change.at() {
@@ -284,7 +282,7 @@ impl History {
     }
 
     fn facts(&self, at: Revision) -> Option<KeyMetadata> {
-        // Nearly every read is of the newest change.
+        // Fast path: nearly every read is of the latest change.
         let newest = self.changes.len() - 1;
         let place = if self.changes[newest].at() <= at {
             newest

@@ -1,12 +1,20 @@
-//! The store's rules: what a revision is, who sees what, and what a request means.
+//! MVCC semantics: revisions, visibility, and the meaning of each KV request.
 //!
-//! Every write makes a new revision `(main, sub)` and a row that is never changed; a key's history is the list of its
-//! rows, cut into lives by tombstones. Reading order: [`key_range`] (which keys), [`view`] (what may be read), [`index`] (the
-//! history in memory), [`range`] and [`stream`] (reads), [`pending_writes`] with [`put`], [`delete`] and [`txn`] (writes),
-//! [`validate`] (what is refused before it is proposed), [`hash`] (which rows a hash counts), [`auto_compact`] (when history is
-//! forgotten without being asked).
+//! Every write creates an immutable row at a new revision `(main, sub)`. A key's history is the list of its rows,
+//! divided into generations by tombstones.
 //!
-//! Invariant: nothing here blocks or reads unboundedly; what may touch many keys is a value that is advanced in slices.
+//! Suggested reading order:
+//! - [`key_range`]: key ranges
+//! - [`view`]: read access to the store
+//! - [`index`]: the in-memory history
+//! - [`range`] and [`stream`]: reads
+//! - [`pending_writes`], [`put`], [`delete`] and [`txn`]: writes
+//! - [`validate`]: checks made before a request is proposed
+//! - [`hash`]: the rows that a hash includes
+//! - [`auto_compact`]: the auto-compaction schedule
+//!
+//! Invariant: nothing here blocks or does unbounded work. An operation that may touch many keys is advanced in bounded
+//! steps.
 
 pub mod auto_compact;
 pub mod delete;

@@ -1,8 +1,8 @@
-//! What one application has written so far, before anyone sees it.
+//! Buffers the writes of the command being applied, before they become visible.
 //!
-//! All changes of one command share one revision; their order is the sub-revision. Inside a transaction later operations
-//! see earlier ones, so the draft remembers the keys it touched; a command of a single operation has nobody to show them
-//! to and remembers none. Invariant: `writes` are in the order of their sub-revisions.
+//! All changes of a command share one main revision and are ordered by sub-revision. Later operations of a transaction
+//! see earlier ones, so the buffer tracks the keys that it has touched. A single-operation command skips this tracking.
+//! Invariant: `writes` is in sub-revision order.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -14,13 +14,13 @@ use super::view::{KeyAt, KeyMetadata, KeyValue, ReadPoint, Scan, View};
 use crate::ids::{LeaseId, Revision};
 use crate::types::{Event, EventKind, TombstoneRun, Write};
 
-/// Changes of one command after which further deletes are written as [`TombstoneRun`]s.
+/// Once a command has this many changes, further deletes are written as [`TombstoneRun`]s.
 const SINGLE_CHANGES_MAX: usize = 4_096;
 
-/// The writes of one command over an unchanged store.
+/// The writes of one command, layered over an unchanged store.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub(crate) struct PendingWrites {
-    /// The store as it was found.
+    /// The state of the store before the command.
     base: ReadPoint,
     writes: Vec<Write>,
     events: Vec<Event>,
@@ -32,44 +32,44 @@ pub(crate) struct PendingWrites {
     touched: Option<BTreeMap<Bytes, Touched>>,
 }
 
-/// Whether a draft's own changes are read again.
+/// Whether the command may read its own writes.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Reread {
     Never,
     Later,
 }
 
-/// A key that the draft has changed.
+/// A key that the command has changed.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 struct Touched {
     now: Option<KeyMetadata>,
-    /// The row that held it before the command.
+    /// The key's row before the command.
     before: Option<Revision>,
 }
 
-/// A key as the draft sees it.
+/// A key's state including the pending writes.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(crate) struct KeyState {
     pub(crate) now: Option<KeyMetadata>,
-    /// The row that held it before the command.
+    /// The key's row before the command.
     pub(crate) before: Option<Revision>,
 }
 
-/// A live key of a span as the draft sees it.
+/// A key that is live once the pending writes are included.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct LiveKey {
     pub(crate) key: KeyAt,
     pub(crate) before: Option<Revision>,
 }
 
-/// The live keys of one step of a walk.
+/// The live keys found by one scan step.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct LiveChunk {
     /// In key order.
     pub(crate) keys: Vec<LiveKey>,
-    /// How many entries the step looked at.
+    /// The number of entries visited.
     pub(crate) visited: usize,
-    /// Where the next step goes on; `None` if the span is done.
+    /// Where the next step resumes, or `None` if the range is exhausted.
     pub(crate) resume: Option<Bytes>,
 }
 
@@ -84,17 +84,17 @@ impl PendingWrites {
         Self { base: ReadPoint::now(view), writes, events, changes: 0, runs: Vec::new(), touched }
     }
 
-    /// The store as it was found.
+    /// The state of the store before the command.
     pub(crate) const fn base(&self) -> ReadPoint {
         self.base
     }
 
-    /// The store's revision once the draft is carried out.
+    /// The store's revision once the pending writes are applied.
     pub(crate) const fn revision(&self) -> i64 {
         if self.writes.is_empty() { self.base.revision } else { self.base.revision + 1 }
     }
 
-    /// The point that sees everything so far and nothing later.
+    /// A read point that sees the writes made so far, but no later ones.
     pub(crate) const fn now(&self) -> ReadPoint {
         if self.writes.is_empty() {
             return self.base;
@@ -107,7 +107,7 @@ impl PendingWrites {
         (self.writes, self.events)
     }
 
-    /// A key as the draft sees it.
+    /// Looks up a key, including the pending writes.
     pub(crate) fn find(&self, view: &impl View, key: &[u8]) -> KeyState {
         if let Some(touched) = self.touched.as_ref().and_then(|touched| touched.get(key)) {
             return KeyState { now: touched.now, before: touched.before };
@@ -119,7 +119,7 @@ impl PendingWrites {
         KeyState { now: now.filter(|_| !is_deleted), before: now.map(|facts| facts.modified) }
     }
 
-    /// A row as the draft sees it.
+    /// Reads a row from the pending writes or from the store.
     pub(crate) fn row<V: View>(&self, view: &V, at: Revision) -> Result<KeyValue, V::Fault> {
         if at.main <= self.base.revision {
             return view.row(at);
@@ -138,7 +138,7 @@ impl PendingWrites {
         }
     }
 
-    /// Writes a key that was found as `found`.
+    /// Puts a key whose current state is `found`.
     pub(crate) fn put(&mut self, found: KeyState, key: &Bytes, value: Bytes, lease: LeaseId) {
         let revision = self.next();
         let (created, version) = found.now.map_or((revision.main, 1), |facts| (facts.created, facts.version + 1));
@@ -149,7 +149,7 @@ impl PendingWrites {
         self.touch(key, Some(KeyMetadata { created, modified: revision, version }), found.before);
     }
 
-    /// Deletes a key that is alive.
+    /// Deletes a live key.
     pub(crate) fn delete(&mut self, key: Bytes, before: Option<Revision>) {
         let revision = self.next();
         self.touch(&key, None, before);
@@ -158,7 +158,7 @@ impl PendingWrites {
         self.events.push(Event { kind: EventKind::Delete, revision, prev: before });
     }
 
-    /// Deletes live keys, given in ascending order with the row that held each before the command.
+    /// Deletes live keys, given in ascending order with each key's row before the command.
     pub(crate) fn delete_all(&mut self, keys: Vec<(Bytes, Option<Revision>)>) {
         let singles = SINGLE_CHANGES_MAX.saturating_sub(self.changes);
         let mut keys = keys.into_iter();
@@ -180,7 +180,7 @@ impl PendingWrites {
         self.writes.push(Write::Tombstones(run));
     }
 
-    /// One step of a walk, as the draft sees the keys.
+    /// Runs one scan step, including the pending writes.
     pub(crate) fn keys(&self, view: &impl View, scan: &Scan<'_>) -> LiveChunk {
         let mut chunk = view.keys(&Scan { at: self.base.at, ..*scan });
         if let (Some(low), Some(high)) = (chunk.keys.first(), chunk.keys.last()) {

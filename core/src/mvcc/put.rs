@@ -1,7 +1,7 @@
-//! Writing one key.
+//! Applies a put.
 //!
-//! The order of the checks is etcd's: a missing lease wins over a missing key. They look at the store as the command
-//! found it; the write itself sees the draft. Invariant: a refused put leaves nothing behind.
+//! The checks run in etcd's order: a missing lease takes precedence over a missing key. They read the store as it was
+//! before the command, while the write itself sees the pending writes. Invariant: a rejected put has no effect.
 
 use super::pending_writes::PendingWrites;
 use super::view::View;
@@ -10,13 +10,13 @@ use crate::ids::LeaseId;
 use crate::reply::{PutReply, Rejected};
 
 impl PutRequest {
-    /// Whether the write keeps something of the present row.
+    /// Whether the put reuses the value or the lease of the current row.
     const fn keeps(&self) -> bool {
         self.ignore_value || self.ignore_lease
     }
 }
 
-/// Whether a put may run, judged by the store before the command.
+/// Checks a put against the store as it was before the command.
 pub(crate) fn check(view: &impl View, draft: &PendingWrites, request: &PutRequest) -> Result<(), Rejected> {
     check_lease(view, request)?;
     if request.keeps() && view.key_at(&request.key, draft.base().at).is_none() {
@@ -32,7 +32,7 @@ fn check_lease(view: &impl View, request: &PutRequest) -> Result<(), Rejected> {
     Ok(())
 }
 
-/// Checks and runs a put that is a command of its own.
+/// Checks and runs a put that is not part of a transaction.
 pub(crate) fn run_alone<V: View>(
     view: &V,
     draft: &mut PendingWrites,
@@ -46,8 +46,8 @@ pub(crate) fn run_alone<V: View>(
 
 /// Runs a put whose lease is known to exist.
 ///
-/// A transaction may have deleted, a moment ago, the key of which it now keeps something (etcd lets that pass and dies):
-/// the answer is the one for a missing key, and the whole transaction with it.
+/// A transaction may already have deleted the key whose value or lease this put reuses (etcd accepts that and crashes).
+/// The put, and with it the whole transaction, is then rejected as for a missing key.
 pub(crate) fn run<V: View>(
     view: &V,
     draft: &mut PendingWrites,

@@ -1,11 +1,15 @@
-//! Reading a range with every option, in slices.
+//! Incremental range reads, with all request options.
 //!
-//! The index picks the keys; rows are read only for results that remain, unless the order is by value. In the order of
-//! the keys each is a result as soon as it is picked; in another it waits in its place (`sort`), and no more wait than the limit. etcd's rules that surprise: the count ignores limit and filters;
-//! "no order" with a target other than the key takes the first keys by key order and sorts only those; an answer of keys
-//! only, not ordered by value, comes from the index and therefore tells no lease.
+//! Keys are selected from the index. Rows are read only for the final results, unless the sort target is the value. In
+//! key order, each selected key is a result immediately. In any other order, candidates are kept sorted (`sort`), at
+//! most as many as the limit.
 //!
-//! Invariant: all slices read at one point, and a compaction that removes rows from under it ends the read with
+//! Some of etcd's rules are surprising:
+//! - The count ignores the limit and the filters.
+//! - Sort order NONE with a target other than the key takes the first keys in key order and sorts only those.
+//! - A keys-only response that is not sorted by value is served from the index, so it carries no lease.
+//!
+//! Invariant: all steps read at the same revision. A compaction that removes rows under the read fails it with
 //! `Compacted`.
 
 use alloc::vec::Vec;
@@ -20,31 +24,31 @@ use crate::command::{RangeRequest, SortTarget};
 use crate::ids::{LeaseId, Revision};
 use crate::reply::Rejected;
 
-/// How far a read in slices has come.
+/// The result of one step of an incremental read.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub enum Progress<T> {
-    /// Advance it again.
+    /// Advance again.
     More,
-    /// It is done; do not advance it again.
+    /// The read is complete. Do not advance it again.
     Done(T),
-    /// A compaction passed it; do not advance it again.
+    /// A compaction overtook the read. Do not advance it again.
     Rejected(Rejected),
 }
 
-/// The result of a range.
+/// The result of a range read.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct RangeReply {
-    /// The store's revision when it was read.
+    /// The store's revision at the time of the read.
     pub revision: i64,
-    /// The keys, in the order asked for.
+    /// The results, in the requested order.
     pub kvs: Vec<KeyValue>,
-    /// Whether the limit cut something off.
+    /// Whether the limit truncated the results.
     pub more: bool,
-    /// How many keys the range has, whatever limit and filters say.
+    /// The number of keys in the range, ignoring the limit and the filters.
     pub count: i64,
 }
 
-/// A range being read.
+/// A range read in progress.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct RangeRead {
     span: KeyRange,
@@ -53,15 +57,15 @@ pub struct RangeRead {
     options: Options,
     stage: Stage,
     after: Option<Bytes>,
-    /// Candidates that wait to be read.
+    /// Sorted candidates that are not yet results.
     picked: Sorted,
-    /// How many keys passed the filters.
+    /// The number of keys that passed the filters.
     matched: usize,
     count: i64,
     kvs: Vec<KeyValue>,
-    /// Bytes of keys and values of all results so far, and of the values of candidates.
+    /// Key and value bytes of all results so far, plus the value bytes of the candidates.
     held_bytes: usize,
-    /// What results and candidates take besides.
+    /// Additional memory taken by results and candidates.
     overhead_bytes: usize,
 }
 
@@ -71,7 +75,7 @@ struct Options {
     sort: Option<Sort>,
     filters: Filters,
     values: Values,
-    /// Whether no order was asked for, so that a limit ends the picking.
+    /// Whether selection can stop at the limit, because no sort order was requested.
     first_by_key: bool,
 }
 
@@ -86,13 +90,13 @@ struct Filters {
 /// When rows are read.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 enum Values {
-    /// Never: the index knows enough.
+    /// Never: the index has all the requested fields.
     Never,
-    /// For the results that remain.
+    /// Only for the final results.
     Remaining,
-    /// For every candidate, since the order depends on them.
+    /// For every candidate, because the sort target is the value.
     Candidates,
-    /// As above, but the answer leaves them out.
+    /// As above, but the response omits the values.
     CandidatesThenDropped,
 }
 
@@ -103,11 +107,11 @@ enum Stage {
     Reading,
 }
 
-/// What is left of a step.
+/// The remaining budget of a step.
 struct Budget {
-    /// Entries of the index to look at.
+    /// Index entries to visit.
     entries: usize,
-    /// Bytes of values to read.
+    /// Value bytes to read.
     bytes: usize,
 }
 
@@ -127,7 +131,7 @@ impl Budget {
     }
 }
 
-/// The point that a request means, seen from `point`.
+/// Resolves a request's revision relative to `point`.
 pub(super) fn resolve(revision: i64, point: &ReadPoint) -> Result<Revision, Rejected> {
     if revision > point.revision {
         return Err(Rejected::FutureRevision);
@@ -137,7 +141,7 @@ pub(super) fn resolve(revision: i64, point: &ReadPoint) -> Result<Revision, Reje
 }
 
 impl RangeRead {
-    /// A range read from `point`: the view's newest state ([`ReadPoint::now`]), or a place inside a transaction.
+    /// Starts a range read at `point`: the view's latest state ([`ReadPoint::now`]) or a position inside a transaction.
     pub fn new(request: &RangeRequest, point: &ReadPoint) -> Result<Self, Rejected> {
         validate::sort(request)?;
         let at = resolve(request.revision, point)?;
@@ -158,28 +162,29 @@ impl RangeRead {
         })
     }
 
-    /// Bytes of the keys and values it has gathered so far.
+    /// Key and value bytes collected so far.
     #[must_use]
     pub const fn held_bytes(&self) -> usize {
         self.held_bytes
     }
 
-    /// The same with an estimate of what surrounds each result when it is encoded, and of candidates that wait.
+    /// The collected bytes, plus an estimate of each result's encoding overhead and of the waiting candidates.
     #[must_use]
     pub const fn memory_bytes(&self) -> usize {
         self.held_bytes + self.overhead_bytes
     }
 
-    /// The results so far, which the reply then leaves out. They count only if the read comes to its end.
+    /// Takes the results collected so far; the reply then omits them. They are valid only if the read completes.
     pub fn take_results(&mut self) -> Vec<KeyValue> {
         core::mem::take(&mut self.kvs)
     }
 
-    /// Looks at up to `budget` entries of the index. A row costs as much as several of them, and the step ends once it has read [`STEP_BYTES`].
+    /// Visits up to `budget` index entries. Reading a row counts as several entries, and the step ends once it has read
+    /// [`STEP_BYTES`].
     pub fn advance<V: View>(&mut self, view: &V, budget: usize) -> Result<Progress<RangeReply>, V::Fault> {
         assert!(0 < budget, "a step without budget would never end");
         let outcome = self.advance_unchecked(view, Budget { entries: budget, bytes: STEP_BYTES });
-        // A compaction may have taken rows away under the read: then whatever was found, or missed, does not count.
+        // A compaction may have removed rows during the read, which invalidates both results and errors.
         if self.at < Revision::end_of(view.swept()) { Ok(Progress::Rejected(Rejected::Compacted)) } else { outcome }
     }
 
@@ -201,7 +206,7 @@ impl RangeRead {
         Ok(Progress::More)
     }
 
-    /// Takes one chunk of candidates; moves on when there are enough or no more.
+    /// Selects one chunk of candidates. Moves to the next stage when there are enough or none are left.
     fn pick<V: View>(&mut self, view: &V, budget: &mut Budget) -> Result<(), V::Fault> {
         if self.span.end == KeyRangeEnd::One {
             budget.spend(1);
@@ -222,7 +227,7 @@ impl RangeRead {
         self.after = chunk.resume;
         let mut keys = chunk.keys.into_iter();
         while let Some(key) = keys.next() {
-            // Without rows a step is never cut short, and the copy would be much of its work.
+            // A step that reads no rows is never cut short, and this clone would be much of its cost.
             let taken = (self.options.values != Values::Never).then(|| key.key.clone());
             self.take(view, key, budget)?;
             if budget.bytes == 0 && keys.len() != 0 {
@@ -238,7 +243,7 @@ impl RangeRead {
         Ok(())
     }
 
-    /// Counts one key, and keeps it if it may be a result.
+    /// Counts one key, and keeps it if it may become a result.
     fn take<V: View>(&mut self, view: &V, key: KeyAt, budget: &mut Budget) -> Result<(), V::Fault> {
         self.count += 1;
         if !self.options.filters.pass(&key) {
@@ -265,7 +270,7 @@ impl RangeRead {
         Ok(())
     }
 
-    /// Counts one chunk of what is left of the span. Answers whether that was all.
+    /// Counts the next chunk of the range. Returns whether the range is exhausted.
     fn count_rest(&mut self, view: &impl View, budget: &mut Budget) -> bool {
         let scan = Scan {
             span: &self.span,
@@ -281,21 +286,21 @@ impl RangeRead {
         self.after.is_none()
     }
 
-    /// Makes results of the sorted candidates.
+    /// Turns the sorted candidates into results.
     fn read<V: View>(&mut self, view: &V, budget: &mut Budget) -> Result<(), V::Fault> {
         while budget.is_left()
             && let Some(picked) = self.picked.pop_first()
         {
             self.held_bytes -= picked.value.len();
             self.overhead_bytes -= picked.overhead_bytes();
-            // Read long ago, but whoever takes the results has work with its bytes, too.
+            // The value was read in an earlier step, but the caller still has to process its bytes.
             budget.bytes = budget.bytes.saturating_sub(picked.value.len());
             self.add_result(view, picked, budget)?;
         }
         Ok(())
     }
 
-    /// Makes a result of a candidate, reading its row if need be.
+    /// Turns a candidate into a result, reading its row if necessary.
     fn add_result<V: View>(&mut self, view: &V, picked: Candidate, budget: &mut Budget) -> Result<(), V::Fault> {
         budget.spend(self.options.result_cost());
         let Candidate { key: KeyAt { key, facts }, value, lease } = picked;
@@ -319,15 +324,15 @@ impl RangeRead {
     }
 }
 
-/// About what an encoded result takes besides its key and value.
+/// The approximate encoded size of a result, excluding its key and value.
 pub const RESULT_OVERHEAD_BYTES: usize = 24;
-/// Bytes of values after which a step ends.
+/// A step ends after reading this many value bytes.
 pub const STEP_BYTES: usize = 1 << 20;
 
-/// What reading a row takes of a step's budget, in entries of the index.
+/// The budget cost of reading a row, in index entries.
 const ROW_COST: usize = 8;
 
-/// What it takes to find a candidate's place among the others.
+/// The budget cost of inserting a candidate in sort order, in index entries.
 const SORT_COST: usize = 4;
 
 impl Options {
@@ -351,7 +356,7 @@ impl Options {
         Self { limit, sort: Sort::of(sort_target, sort_order), filters, values, first_by_key }
     }
 
-    /// What a key that is picked takes of a step's budget.
+    /// The budget cost of selecting one key.
     fn pick_cost(&self) -> usize {
         match (self.sort, self.values) {
             (None, _) => self.result_cost(),
@@ -360,12 +365,13 @@ impl Options {
         }
     }
 
-    /// What a result takes of a step's budget.
+    /// The budget cost of producing one result.
     fn result_cost(&self) -> usize {
         if self.values == Values::Remaining { ROW_COST } else { 1 }
     }
 
-    /// After how many candidates the picking ends: one more than the limit, to sort among, if the order does not matter.
+    /// The number of candidates after which selection stops: the limit plus one, if no sort order was requested. Only
+    /// these are sorted.
     fn picks_max(&self) -> Option<usize> {
         if self.first_by_key { self.limit.map(|limit| limit.saturating_add(1)) } else { None }
     }
@@ -374,7 +380,7 @@ impl Options {
 impl Filters {
     const OFF: Self = Self { min_mod: 0, max_mod: 0, min_create: 0, max_create: 0 };
 
-    /// Whether a key passes. A negative maximum is not off: nothing passes it.
+    /// Whether a key passes the filters. A negative maximum is not treated as unset: no key passes it.
     const fn pass(&self, key: &KeyAt) -> bool {
         let (modified, created) = (key.facts.modified.main, key.facts.created);
         (self.max_mod == 0 || modified <= self.max_mod)

@@ -1,6 +1,7 @@
-//! The candidates of a range in the order that was asked for. Each finds its place when it comes, so no step sorts many of them.
+//! Keeps the candidates of a range in the requested sort order.
 //!
-//! Invariant: candidates that compare alike stay in the order of their keys, whichever way is sorted.
+//! Each candidate is inserted in order as it arrives, so no step has to sort many. Invariant: candidates that compare
+//! equal stay in key order, in both sort directions.
 
 use alloc::collections::BTreeSet;
 use core::cmp::Ordering;
@@ -11,14 +12,14 @@ use super::view::KeyAt;
 use crate::command::{SortOrder, SortTarget};
 use crate::ids::LeaseId;
 
-/// An order other than that of rising keys.
+/// A sort order other than ascending by key.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub(super) struct Sort {
     target: SortTarget,
     order: SortOrder,
 }
 
-/// A key that may be a result; value and lease only if the order needs them.
+/// A key that may become a result. Its value and lease are set only if the sort needs the row.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub(super) struct Candidate {
     pub(super) key: KeyAt,
@@ -26,20 +27,20 @@ pub(super) struct Candidate {
     pub(super) lease: LeaseId,
 }
 
-/// Candidates, the first ones first.
+/// Candidates in sort order.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub(super) struct Sorted(BTreeSet<Ranked>);
 
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 struct Ranked {
     sort: Sort,
-    /// How many came before it.
+    /// The candidate's position in key order.
     place: usize,
     candidate: Candidate,
 }
 
 impl Candidate {
-    /// What it takes while it waits, apart from its value. The nodes of a B-tree may be half empty.
+    /// The memory of a waiting candidate, excluding its value. B-tree nodes may be half empty.
     pub(super) const fn overhead_bytes(&self) -> usize {
         self.key.key.len() + 2 * size_of::<Ranked>()
     }
@@ -56,7 +57,8 @@ impl Sort {
 }
 
 impl Sorted {
-    /// Adds the candidate at this `place` in the order of the keys, and keeps the first ones up to `limit`. Answers the one that is too many.
+    /// Adds the candidate at `place` in key order and keeps the first `limit` candidates. Returns the evicted one, if
+    /// any.
     pub(super) fn add(
         &mut self,
         sort: Sort,

@@ -1,8 +1,8 @@
-//! Reading a range chunk by chunk, for a client that takes it as a stream.
+//! Reads a range in chunks, for a streaming response.
 //!
-//! The revision is pinned when the read is made; chunks follow each other in key order, and only the last tells revision,
-//! count and whether the limit cut something off. How large the next chunk should be is the caller's to say, who sees the
-//! encoded bytes. Invariant: the chunks together are what one [`super::RangeRead`] would answer.
+//! The revision is pinned when the read is created. Chunks are in key order, and only the last one carries the
+//! revision, the count and the `more` flag. The caller chooses the size of each chunk, because it sees the encoded
+//! bytes. Invariant: the concatenated chunks equal the result of one [`super::RangeRead`].
 
 use alloc::vec::Vec;
 
@@ -16,7 +16,7 @@ use crate::command::{RangeRequest, SortTarget};
 use crate::ids::{LeaseId, Revision};
 use crate::reply::Rejected;
 
-/// A range being read as a stream.
+/// A streaming range read in progress.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct StreamRead {
     span: KeyRange,
@@ -24,35 +24,34 @@ pub struct StreamRead {
     revision: i64,
     values: Values,
     sort_target: SortTarget,
-    /// How many results are still allowed.
+    /// The number of results that the limit still allows.
     left: usize,
     stage: Stage,
-    /// The last key that a chunk carried, or that the walk for the next one has reached.
+    /// The last key of the previous chunk, or the position that the scan for the next chunk has reached.
     after: Option<Bytes>,
     picked: Vec<KeyAt>,
     kvs: Vec<KeyValue>,
-    /// Of the values in `kvs`.
+    /// The total size of the values in `kvs`.
     bytes: usize,
     count: i64,
 }
 
-/// Some results, in key order.
+/// One chunk of results, in key order.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct StreamChunk {
-    /// The results.
     pub kvs: Vec<KeyValue>,
-    /// What the last chunk adds.
+    /// Set on the last chunk only.
     pub end: Option<StreamEnd>,
 }
 
-/// What the last chunk adds.
+/// The summary that the last chunk carries.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, PartialEq)]
 pub struct StreamEnd {
-    /// The store's revision when the read was made.
+    /// The store's revision when the read was created.
     pub revision: i64,
-    /// Whether the limit cut something off.
+    /// Whether the limit truncated the results.
     pub more: bool,
-    /// How many keys the range has, whatever the limit says.
+    /// The number of keys in the range, ignoring the limit.
     pub count: i64,
 }
 
@@ -64,15 +63,15 @@ enum Values {
     LeftOut,
 }
 
-/// Bytes of values at which a chunk ends, however many keys it was to have. Their number is a guess from the values
-/// before, which may have been far smaller.
+/// A chunk ends at this many value bytes, regardless of its key count. The key count is estimated from earlier values,
+/// which may have been much smaller.
 pub const CHUNK_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 enum Stage {
-    /// Keys are looked for; so many results, once the chunk has begun.
+    /// Selecting keys. Holds the chunk's target size once the chunk has started.
     Picking(Option<usize>),
-    /// Rows are read.
+    /// Reading rows.
     Reading(Tail),
     Counting,
 }
@@ -82,14 +81,15 @@ enum Stage {
 enum Tail {
     /// Another chunk.
     Chunk,
-    /// Keys beyond the limit.
+    /// Keys beyond the limit, which must still be counted.
     Uncounted,
-    /// Nothing.
+    /// The end of the range.
     Nothing,
 }
 
 impl StreamRead {
-    /// A range read from `point`. Only key order and no filters. A limit below zero is none.
+    /// Starts a streaming read at `point`. Only key order without filters is supported. A negative limit means no
+    /// limit.
     pub fn new(request: &RangeRequest, point: &ReadPoint) -> Result<Self, Rejected> {
         validate::range_stream(request)?;
         let at = resolve(request.revision, point)?;
@@ -113,8 +113,8 @@ impl StreamRead {
         })
     }
 
-    /// Looks at up to `budget` index entries and rows for a chunk of at most `keys_max` results (what was said
-    /// when the chunk began holds). After a chunk without an end, advance it again.
+    /// Visits up to `budget` index entries and rows for a chunk of at most `keys_max` results. The value of `keys_max`
+    /// at the start of a chunk applies to the whole chunk. Advance again after a chunk without `end`.
     pub fn advance<V: View>(
         &mut self,
         view: &V,
@@ -160,7 +160,7 @@ impl StreamRead {
         Ok(Progress::More)
     }
 
-    /// Takes keys until one more than wanted is known: so the chunk knows whether it is the last.
+    /// Selects one key more than `wanted`, to find out whether this chunk is the last.
     fn pick(&mut self, view: &impl View, wanted: usize, budget: &mut usize) {
         let enough = wanted.saturating_add(1);
         let keys_max = (enough - self.picked.len()).min(*budget);
@@ -198,7 +198,7 @@ impl StreamRead {
         Ok(self.kvs.len() == self.picked.len() || CHUNK_BYTES_MAX <= self.bytes)
     }
 
-    /// Ends the chunk before the picked keys that are not read yet. The next chunk picks them again.
+    /// Ends the chunk before the selected keys that have not been read. The next chunk selects them again.
     fn cut(&mut self) -> Tail {
         self.after = self.kvs.last().map(|kv| kv.key.clone());
         Tail::Chunk

@@ -1,11 +1,13 @@
-//! Transactions, in slices.
+//! Incremental evaluation of transactions.
 //!
-//! Three walks over the operations that run, each in the same order. The first settles every compare, also those of inner
-//! transactions on the way taken, against the store as it was found; so the way is fixed before anything runs. The second
-//! checks every operation on that way, also against the store as found: one refusal refuses the whole. The third runs
-//! them, each seeing what the ones before it wrote; ranges are not read but noted with the point at which to read them.
+//! A transaction takes three passes over the operations on the chosen path, each in the same order:
+//! 1. Evaluate all compares, including those of nested transactions on the path, against the store before the command.
+//!    This fixes the path before anything runs.
+//! 2. Check every operation, also against the store before the command. One failure rejects the whole transaction.
+//! 3. Run the operations, each seeing the writes of the earlier ones. Ranges are not read, only recorded with their
+//!    read point.
 //!
-//! Invariant: nothing leaves the draft before the last slice.
+//! Invariant: no pending write becomes visible before the last step.
 
 use alloc::vec::Vec;
 
@@ -19,46 +21,46 @@ use super::view::{KeyAt, Scan, View};
 use crate::command::{Compare, CompareOperand, CompareResult, CompareTarget, Op, RangeRequest, TxnRequest};
 use crate::reply::{OpReply, RangeAt, Rejected, TxnReply};
 
-/// A transaction under way.
+/// A transaction in progress.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub(crate) struct TxnRun {
     request: TxnRequest,
     stage: Stage,
     walk: Walk,
-    /// Which branch each transaction on the way takes, in the order of the walk.
+    /// The branch that each transaction on the path takes, in traversal order.
     branches: Vec<bool>,
-    /// The answers of the transactions that the walk is inside of.
+    /// The partial replies of the transactions that enclose the cursor.
     replies: Vec<TxnReply>,
 }
 
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 enum Stage {
-    /// The compares of the transaction at hand: which one, and how far its range was looked at.
+    /// Evaluating the compares of the current transaction: the index of the compare and the progress through its range.
     Comparing {
         place: usize,
         looked: Looked,
     },
-    /// On the way to the next inner transaction.
+    /// Searching for the next nested transaction.
     Seeking,
     Checking,
     Running,
-    /// A range delete among the operations.
+    /// Running a range delete.
     Deleting(DeleteRun),
 }
 
-/// How far the range of one compare was looked at.
+/// The progress of one compare through its range.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 struct Looked {
     after: Option<Bytes>,
-    /// How many live keys there were.
+    /// The number of live keys seen.
     keys: usize,
 }
 
-/// A place in the tree of operations: the branch taken and the next operation, from the outermost transaction inwards.
+/// A position in the operation tree: the branch and next operation of each enclosing transaction, outermost first.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 struct Walk {
     frames: Vec<Frame>,
-    /// How many transactions were entered.
+    /// The number of transactions entered so far.
     entered: usize,
 }
 
@@ -68,18 +70,18 @@ struct Frame {
     next: usize,
 }
 
-/// What a walk meets next.
+/// The next item of a traversal.
 enum Visit<'a> {
     Op(&'a Op),
-    /// An inner transaction: [`Walk::enter`] it.
+    /// A nested transaction. The caller must [`Walk::enter`] it.
     Inner,
-    /// The end of an inner transaction.
+    /// The end of a nested transaction.
     InnerEnd,
     End,
 }
 
 impl Walk {
-    /// Goes into the transaction just met, or into the outermost one.
+    /// Enters the transaction that was just reached, or the outermost one.
     fn enter(&mut self, succeeded: bool) {
         self.frames.push(Frame { succeeded, next: 0 });
         self.entered += 1;
@@ -91,7 +93,7 @@ impl Walk {
         self.frames[..outer].iter().fold(root, Self::inner)
     }
 
-    /// The transaction that is met but not entered yet.
+    /// The transaction that was reached but not yet entered.
     fn met<'a>(&self, root: &'a TxnRequest) -> &'a TxnRequest {
         self.frames.iter().fold(root, Self::inner)
     }
@@ -126,7 +128,7 @@ impl TxnRun {
         Self { request, stage, walk, branches: Vec::new(), replies: Vec::new() }
     }
 
-    /// Works until the budget is used up, or answers.
+    /// Works until the budget is exhausted. Returns the reply once the transaction is complete.
     pub(crate) fn advance<V: View>(
         &mut self,
         view: &V,
@@ -158,7 +160,7 @@ impl TxnRun {
         Ok(None)
     }
 
-    /// Settles the compares of the transaction met, as far as the budget goes.
+    /// Evaluates the compares of the transaction just reached, within the budget.
     fn compare<V: View>(&mut self, view: &V, draft: &PendingWrites, budget: &mut usize) -> Result<(), V::Fault> {
         let Self { request, stage: Stage::Comparing { place, looked }, walk, .. } = self else { return Ok(()) };
         let txn = walk.met(request);
@@ -182,7 +184,7 @@ impl TxnRun {
         Ok(())
     }
 
-    /// Looks for the next inner transaction on the way; at the end of the way, the checks begin.
+    /// Searches for the next nested transaction on the path. At the end of the path, starts the check pass.
     fn seek(&mut self, budget: &mut usize) {
         while *budget > 0 {
             *budget -= 1;
@@ -201,7 +203,7 @@ impl TxnRun {
         }
     }
 
-    /// Checks the operations on the way; at its end, they run.
+    /// Checks the operations on the path. At the end of the path, starts the run pass.
     fn check(&mut self, view: &impl View, draft: &PendingWrites, budget: &mut usize) -> Result<(), Rejected> {
         while *budget > 0 {
             *budget -= 1;
@@ -221,7 +223,7 @@ impl TxnRun {
         Ok(())
     }
 
-    /// Runs operations up to the next range delete; answers at the end of the way.
+    /// Runs operations up to the next range delete. Returns the reply at the end of the path.
     fn run<V: View>(
         &mut self,
         view: &V,
@@ -263,7 +265,7 @@ impl TxnRun {
         Ok(Ok(None))
     }
 
-    /// Starts the walk anew on the way that is now known.
+    /// Restarts the traversal along the chosen path.
     fn rewind(&mut self) {
         self.walk.frames.clear();
         self.walk.entered = 0;
@@ -282,7 +284,8 @@ impl TxnRun {
     }
 }
 
-/// Whether a range inside a transaction may be read. Other than in a range of its own, only zero means "now" here.
+/// Checks the revision of a range inside a transaction. Unlike in a standalone range, only zero means the current
+/// revision.
 const fn check_range(draft: &PendingWrites, request: &RangeRequest) -> Result<(), Rejected> {
     let base = draft.base();
     if request.revision == 0 {
@@ -295,7 +298,7 @@ const fn check_range(draft: &PendingWrites, request: &RangeRequest) -> Result<()
 }
 
 impl Compare {
-    /// Compares one key, or one chunk of a range; `None` means that the range goes on.
+    /// Compares one key, or one chunk of a range. Returns `None` if more of the range remains.
     fn step<V: View>(
         &self,
         view: &V,
@@ -321,7 +324,7 @@ impl Compare {
         }
         looked.keys += chunk.keys.len();
         looked.after = chunk.resume;
-        // A range without any key compares as one missing key.
+        // An empty range compares like a missing key.
         let is_done = looked.after.is_none();
         Ok(if is_done { Some(0 < looked.keys || self.holds_for_none()) } else { None })
     }
@@ -348,7 +351,7 @@ impl Compare {
         Ok(self.relation_holds(number.cmp(&self.operand_number())))
     }
 
-    /// The given number, if it was given for the target; else zero.
+    /// The numeric operand if its type matches the target, otherwise zero.
     const fn operand_number(&self) -> i64 {
         match (self.target, &self.operand) {
             (CompareTarget::Version, CompareOperand::Version(number))
@@ -359,7 +362,8 @@ impl Compare {
         }
     }
 
-    /// Whether "stored is `ordering` than given" is what was asked for. An unknown relation always holds.
+    /// Whether `ordering` (stored value against operand) satisfies the requested relation. An unknown relation always
+    /// holds.
     fn relation_holds(&self, ordering: core::cmp::Ordering) -> bool {
         match self.result {
             CompareResult::Equal => ordering.is_eq(),

@@ -1,8 +1,8 @@
-//! What is refused before it is proposed: requests that say nothing, contradict themselves or are too long.
+//! Validates requests before they are proposed: rejects empty, contradictory and oversized ones.
 //!
-//! The order of the checks is etcd's, since it decides which error a client sees. Apply does not repeat them: what is in
-//! the log has passed. Invariant: the work is near linear in the request, also for hostile ones. Recursion is as deep as
-//! transactions nest, which the decoder and the limit on operations bound.
+//! The checks run in etcd's order, because the order decides which error a client sees. Apply does not repeat them:
+//! every entry in the Raft log has passed. Invariant: the cost is near-linear in the size of the request, even for a
+//! hostile one. Recursion follows transaction nesting, which the decoder and the operation limit bound.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -14,7 +14,7 @@ use crate::command::{DeleteRangeRequest, Op, PutRequest, RangeRequest, SortOrder
 use crate::ids::LeaseId;
 use crate::reply::Rejected;
 
-/// Whether a range may be read.
+/// Validates a range request.
 pub fn range(request: &RangeRequest) -> Result<(), Rejected> {
     if request.key.is_empty() {
         return Err(Rejected::EmptyKey);
@@ -22,7 +22,7 @@ pub fn range(request: &RangeRequest) -> Result<(), Rejected> {
     sort(request)
 }
 
-/// Whether order and target are known.
+/// Rejects an unknown sort order or target.
 pub(super) const fn sort(request: &RangeRequest) -> Result<(), Rejected> {
     match (request.sort_order, request.sort_target) {
         (SortOrder::Unknown(_), _) | (_, SortTarget::Unknown(_)) => Err(Rejected::InvalidSortOption),
@@ -30,7 +30,7 @@ pub(super) const fn sort(request: &RangeRequest) -> Result<(), Rejected> {
     }
 }
 
-/// Whether a range may be read as a stream: only in key order, without filters.
+/// Validates a streaming range request, which supports only key order and no filters.
 pub fn range_stream(request: &RangeRequest) -> Result<(), Rejected> {
     range(request)?;
     if !in_key_order(request) {
@@ -41,13 +41,13 @@ pub fn range_stream(request: &RangeRequest) -> Result<(), Rejected> {
     if filters == [0; 4] { Ok(()) } else { Err(Rejected::StreamFilter) }
 }
 
-/// Whether the index's own order will do: none was asked for, or keys ascending.
+/// Whether index order suffices: no sort order was requested, or ascending by key.
 pub(super) fn in_key_order(request: &RangeRequest) -> bool {
     request.sort_order == SortOrder::None
         || (request.sort_target == SortTarget::Key && request.sort_order == SortOrder::Ascend)
 }
 
-/// Whether a put may be proposed.
+/// Validates a put request.
 pub fn put(request: &PutRequest) -> Result<(), Rejected> {
     if request.key.is_empty() {
         return Err(Rejected::EmptyKey);
@@ -61,12 +61,12 @@ pub fn put(request: &PutRequest) -> Result<(), Rejected> {
     Ok(())
 }
 
-/// Whether a range delete may be proposed.
+/// Validates a range delete request.
 pub const fn delete_range(request: &DeleteRangeRequest) -> Result<(), Rejected> {
     if request.key.is_empty() { Err(Rejected::EmptyKey) } else { Ok(()) }
 }
 
-/// Whether a transaction may be proposed or read, with at most `ops_max` operations along one path.
+/// Validates a transaction, allowing at most `ops_max` operations along any nesting path.
 pub fn txn(request: &TxnRequest, ops_max: usize) -> Result<(), Rejected> {
     txn_requests(request, ops_max)?;
     txn_keys(&request.success)?;
@@ -94,19 +94,19 @@ fn txn_requests(request: &TxnRequest, ops_max: usize) -> Result<(), Rejected> {
     Ok(())
 }
 
-/// What a list of operations, and those inside it, would write.
+/// The keys that a list of operations would write, including nested ones.
 #[derive(Default)]
 struct Touched<'a> {
     puts: BTreeSet<&'a [u8]>,
     deletes: Intervals,
 }
 
-/// Refuses a list that could write a key twice; answers what it would write.
+/// Rejects a list of operations that could write a key twice. Returns its write set.
 ///
-/// A put conflicts with another put of its key unless the two are the branches of one inner transaction, and with a
-/// delete at its own level or in an inner transaction before its own. Deletes never conflict with each other, nor with
-/// puts of earlier inner transactions. A delete "from this key on" is an interval that ends before it begins, and so
-/// conflicts with nothing.
+/// A put conflicts with another put of the same key, unless the two are in different branches of one nested
+/// transaction. It also conflicts with a delete at its own level or in an earlier nested transaction. Deletes never
+/// conflict with each other, or with puts of earlier nested transactions. An open-ended (from-key) delete is treated as
+/// an inverted interval, so it conflicts with nothing.
 fn txn_keys(ops: &[Op]) -> Result<Touched<'_>, Rejected> {
     let mut touched = Touched::default();
     for op in ops {
@@ -141,7 +141,7 @@ fn txn_keys(ops: &[Op]) -> Result<Touched<'_>, Rejected> {
     Ok(touched)
 }
 
-/// Keys covered by deletes: disjoint half-open intervals, first to end.
+/// The keys covered by deletes, as disjoint half-open intervals that map start to end.
 #[derive(Default)]
 struct Intervals(BTreeMap<Bytes, Bytes>);
 
@@ -158,7 +158,7 @@ impl Intervals {
         self.insert(delete.key.clone(), end);
     }
 
-    /// Adds an interval, melting those it meets into it. One that ends before it begins is none.
+    /// Adds an interval and merges it with those that it overlaps or touches. Ignores an empty or inverted interval.
     fn insert(&mut self, first: Bytes, end: Bytes) {
         if first >= end {
             return;

@@ -1,8 +1,8 @@
-//! What apply and reads may see of the world: a point-in-time key index and the rows behind it.
+//! The read interface of the store for apply and reads: a multi-version key index and the rows behind it.
 //!
-//! The shell implements [`View`] over an index lock, an overlay and a backend. Every call is bounded: scans come in
-//! chunks, so that nobody holds the index while rows are read. Invariant: within one application or one pinned read, the
-//! answers for a fixed point do not change.
+//! The I/O layer implements [`View`] over an index lock, an overlay and a backend. Every call is bounded: scans are
+//! chunked, so the index lock is not held while rows are read. Invariant: during one apply or one pinned read, the
+//! results for a fixed revision do not change.
 
 use alloc::vec::Vec;
 
@@ -18,111 +18,107 @@ pub use crate::types::rows::{KeyValue, ReadPoint};
 
 /// Read access to the store.
 pub trait View {
-    /// How this machine can fail while reading. Never an answer.
+    /// A local read failure. It is never part of a reply.
     type Fault;
 
-    /// The store's revision: 1 when empty.
+    /// The store's revision, which is 1 for an empty store.
     fn current(&self) -> i64;
 
-    /// The revision of the last compaction; -1 if there was none.
+    /// The compact revision, or -1 if there was no compaction.
     fn compacted(&self) -> i64;
 
-    /// The newest compaction that has begun to remove rows; -1 if there was none. Never above [`View::compacted`]; a
-    /// read at a point before its end may already miss rows.
+    /// The revision of the latest compaction that has started to remove rows, or -1 if there is none. Never above
+    /// [`View::compacted`]. A read before the end of this revision may already miss rows.
     fn swept(&self) -> i64;
 
-    /// What the index knows of a live key at a point (inclusive).
+    /// The metadata of `key` if it is live at revision `at` (inclusive).
     fn key_at(&self, key: &[u8], at: Revision) -> Option<KeyMetadata>;
 
-    /// The next live keys of a span, in key order.
+    /// The next chunk of live keys in a range, in key order.
     fn keys(&self, scan: &Scan<'_>) -> KeyChunk;
 
-    /// How many live keys the next part of a span has.
+    /// Counts the live keys in the next chunk of a range.
     fn count(&self, scan: &Scan<'_>) -> CountChunk;
 
     /// The row written at exactly this revision.
     fn row(&self, at: Revision) -> Result<KeyValue, Self::Fault>;
 
-    /// A lease that exists.
+    /// The lease with this ID, if it exists.
     fn lease(&self, id: LeaseId) -> Option<LeaseRow>;
 
-    /// The next keys of a lease after `after`, in key order, at most so many.
+    /// Up to `max` keys of a lease after `after`, in key order.
     fn lease_keys(&self, id: LeaseId, after: Option<&[u8]>, max: usize) -> Vec<Bytes>;
 
-    /// The least time to live of a lease, in seconds: a fact of the configuration, which has to be the same at all members.
+    /// The minimum lease TTL, in seconds. It comes from the configuration and must be the same on all members.
     fn lease_ttl_min(&self) -> i64;
 
-    /// Which alarms are raised.
+    /// The active alarms.
     fn alarms(&self) -> &Alarms;
 
-    /// Who belongs to the cluster.
     fn membership(&self) -> &Membership;
 
-    /// Users and roles, and whether they count.
+    /// Users, roles, and whether authentication is enabled.
     fn auth(&self) -> &AuthStore;
 }
 
-/// What the index knows of one live key at one point.
+/// The index's metadata for a live key at one revision.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub struct KeyMetadata {
-    /// The revision that created it.
+    /// The create revision.
     pub created: i64,
-    /// The row that holds it.
+    /// The revision of the row that holds the value.
     pub modified: Revision,
-    /// How many writes since its creation.
+    /// The number of writes since the key was created.
     pub version: i64,
 }
 
-/// A live key and what the index knows of it.
+/// A live key and its metadata.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct KeyAt {
-    /// The key.
     pub key: Bytes,
-    /// The rest.
     pub facts: KeyMetadata,
 }
 
-/// One bounded step of a walk through the index.
+/// One bounded step of an index scan.
 #[derive(Clone, Copy, Debug)]
 pub struct Scan<'a> {
-    /// The keys of the whole walk.
+    /// The range of the whole scan.
     pub span: &'a KeyRange,
-    /// The point at which they must be alive (inclusive).
+    /// The revision at which keys must be live (inclusive).
     pub at: Revision,
-    /// Where the last step ended: only keys after it are looked at.
+    /// Where the previous step ended. Only keys after it are visited.
     pub after: Option<&'a [u8]>,
-    /// Stop after so many live keys. Counting ignores it.
+    /// Stop after this many live keys. Ignored when counting.
     pub keys_max: usize,
-    /// Stop after so many index entries, alive or not.
+    /// Stop after this many index entries, live or not.
     pub visits_max: usize,
 }
 
-/// The live keys of one step.
+/// The live keys found by one scan step.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct KeyChunk {
     /// In key order.
     pub keys: Vec<KeyAt>,
-    /// How many index entries the step looked at.
+    /// The number of index entries visited.
     pub visited: usize,
-    /// Where the next step goes on; `None` if the span is done.
+    /// Where the next step resumes, or `None` if the range is exhausted.
     pub resume: Option<Bytes>,
 }
 
-/// The number of live keys of one step.
+/// The number of live keys found by one scan step.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct CountChunk {
-    /// How many live keys the step found.
     pub count: usize,
-    /// How many index entries the step looked at.
+    /// The number of index entries visited.
     pub visited: usize,
-    /// Where the next step goes on; `None` if the span is done.
+    /// Where the next step resumes, or `None` if the range is exhausted.
     pub resume: Option<Bytes>,
 }
 
 impl ReadPoint {
-    /// The newest state of a view.
+    /// The latest state of a view.
     pub fn now(view: &impl View) -> Self {
-        // In this order: a put and its compaction in between must not make the newest state look compacted.
+        // Read in this order, so that a concurrent put and compaction cannot make the latest state appear compacted.
         let compacted = view.compacted();
         let current = view.current();
         Self { at: Revision::end_of(current), revision: current, compacted }

@@ -1,9 +1,9 @@
-//! One message for several that say the same in pieces.
+//! Merges consecutive messages to the same member.
 //!
-//! An engine speaks input by input: a hundred proposals of one turn are a hundred appends to each member. The shell carries
-//! out a turn's effects together, so that appends which follow each other can travel as one, and acknowledgements as their
-//! newest. Invariant: nothing else to the same member is overtaken, and what arrives is what the single messages would have
-//! come to, all in a row.
+//! Raft emits effects per input, so a batch of a hundred proposals yields a hundred appends to each member. The host
+//! executes a batch's effects together, so contiguous appends can be sent as one, and acknowledgements reduced to the
+//! latest. Invariant: no other message to the same member is overtaken, and a merged message has the same effect as the
+//! originals delivered in sequence.
 
 use alloc::vec::Vec;
 
@@ -12,14 +12,14 @@ use super::entry::Entry;
 use super::message::Message;
 use crate::ids::{Index, MemberId};
 
-/// The newest message to a member: where it stands, and the bytes of entries that it carries by now.
+/// The last message to a member: its position among the effects, and the entry bytes that it carries so far.
 struct Newest {
     to: MemberId,
     at: usize,
     bytes: u64,
 }
 
-/// Joins messages to the same member that follow each other, up to `bytes_max` of entries in one.
+/// Merges consecutive messages to the same member, up to `bytes_max` of entries per message.
 pub fn coalesce(effects: &mut Effects, bytes_max: u64) {
     if effects.iter().filter(|effect| matches!(effect, Effect::Send { .. })).count() < 2 {
         return;
@@ -52,7 +52,7 @@ pub fn coalesce(effects: &mut Effects, bytes_max: u64) {
     *effects = gathered;
 }
 
-/// The bytes of entries in a message.
+/// The entry bytes in a message.
 fn size(message: &Message) -> u64 {
     match message {
         Message::Append { entries, .. } => entries.iter().map(Entry::size).sum(),
@@ -61,7 +61,7 @@ fn size(message: &Message) -> u64 {
     }
 }
 
-/// Lets `earlier` say what `later` says, too, or gives it back.
+/// Merges `later` into `earlier`, or returns it if they cannot be merged.
 fn join(earlier: &mut Message, later: Message) -> Result<(), Message> {
     match (&mut *earlier, later) {
         (

@@ -1,8 +1,11 @@
-//! From acknowledgements to the commit index, and from there to the state machine.
+//! Advances the commit index and hands committed entries to the state machine.
 //!
-//! Invariants: a leader counts copies of its own term's entries only (Raft paper, section 5.4.2); its own copy counts when
-//! it is on its disk; what is handed to the state machine is committed *and* on the local disk, so a store can never get
-//! ahead of its log. One batch, or one snapshot, at a time is with the state machine.
+//! Invariants:
+//! - A leader counts replicas only for entries of its own term (Raft paper, section 5.4.2).
+//! - A leader's own replica counts only once it is durable.
+//! - Entries are applied only when they are committed *and* locally durable, so the store never gets ahead of the Raft
+//!   log.
+//! - The state machine has at most one batch or snapshot in progress.
 
 use super::effect::{Effect, Effects};
 use super::replicate::SendWhen;
@@ -12,7 +15,7 @@ use crate::ids::Index;
 use crate::mutants::mutated;
 
 impl Raft {
-    /// Some writes finished.
+    /// Handles the completion of the oldest `writes` writes.
     pub(super) fn on_persisted(&mut self, writes: u32, effects: &mut Effects) {
         self.durable.on_persisted(writes, effects);
         if let Role::Leader(leader) = &mut self.role {
@@ -22,7 +25,8 @@ impl Raft {
         self.advance_commit(effects);
     }
 
-    /// Commits, as a leader, what a majority has. Returns whether that moved the commit index; everyone is told then.
+    /// On a leader, commits the entries that a quorum has. Returns whether the commit index advanced, in which case it
+    /// is broadcast.
     pub(super) fn advance_commit(&mut self, effects: &mut Effects) -> bool {
         let Role::Leader(leader) = &mut self.role else { return false };
         let own = if mutated!(self.config, OwnMatchAtAppend) { self.log.last().index } else { self.durable.last() };
@@ -57,18 +61,19 @@ impl Raft {
         true
     }
 
-    /// Moves the commit index forward, never back.
+    /// Raises the commit index. It never decreases.
     pub(super) fn raise_commit(&mut self, upto: Index) {
         assert!(upto <= self.log.last().index);
         self.hard_state.commit = self.hard_state.commit.max(upto);
     }
 
-    /// Whether the newest committed entry is of this term: only then is the commit index known to be the cluster's newest.
+    /// Whether an entry of the current term is committed. Only then is the commit index known to be the cluster's
+    /// latest.
     pub(super) fn committed_in_term(&self) -> bool {
         self.log.term_at(self.hard_state.commit) == Some(self.hard_state.term)
     }
 
-    /// The state machine has carried out its batch, or the first part of it.
+    /// The state machine has applied its batch, or a prefix of it.
     pub(super) fn on_applied(&mut self, upto: Index, effects: &mut Effects) {
         assert!(self.applied <= upto);
         assert!(upto <= self.applying);
@@ -77,7 +82,7 @@ impl Raft {
         self.resume_campaign(effects);
     }
 
-    /// Entries up to `upto` may be forgotten, as far as nobody here needs them.
+    /// Discards entries up to `upto`, but only those that are applied, committed and durable.
     pub(super) fn on_trimmed(&mut self, upto: Index) {
         let upto = upto.min(self.applied).min(self.hard_state.commit).min(self.durable.last());
         if self.log.base().index < upto {
@@ -93,7 +98,7 @@ impl Raft {
             return;
         }
         if self.applying < self.log.resident_base().index {
-            // The entries are evicted, and `Raft::reload` hands them over.
+            // The entries are evicted. `Raft::reload` passes them to the state machine.
             return;
         }
         let limits = &self.config.limits;

@@ -1,10 +1,13 @@
-//! Changes of the membership as they take effect (Raft thesis, chapter 4), as etcd does it: when they are applied.
+//! Membership changes (Raft thesis, chapter 4). As in etcd, a change takes effect when it is applied.
 //!
-//! Two leaders of one term need majorities that share nobody, so their configurations must be two changes apart. That is
-//! prevented as follows. A leader appends a change only when all earlier ones are applied (`forward`); so an append with a
-//! change in it carries a commit index that covers the one before it, and whoever has a change in its log knows all
-//! earlier ones to be committed ([`restored`](super::restored) holds this after a crash, too). And nobody campaigns before
-//! all changes that it knows to be committed are applied. A candidate that can win is thus at most one change behind.
+//! Two leaders in one term would need disjoint quorums, so their configurations would have to be two changes apart. Two
+//! rules prevent this:
+//! - A leader appends a change only when all earlier ones are applied (`forward`). The append therefore carries a
+//!   commit index that covers the previous change, and a member with a change in its log knows that all earlier ones
+//!   are committed ([`restored`](super::restored) preserves this across a crash).
+//! - A member does not campaign until it has applied all changes that it knows to be committed.
+//!
+//! A candidate that can win is therefore at most one change behind.
 
 use alloc::vec::Vec;
 
@@ -21,12 +24,13 @@ use crate::ids::{Index, MemberId};
 use crate::mutants::mutated;
 
 impl Raft {
-    /// The state machine carried out the change at `index`.
+    /// The state machine has applied the change at `index`.
     pub(super) fn on_configuration_changed(&mut self, index: Index, change: Option<Change>, effects: &mut Effects) {
         assert!(self.applied < index);
         assert!(index <= self.applying);
         if self.is_installing() {
-            // Of the batch that was out when a snapshot arrived; whose configuration includes it.
+            // The change belongs to the batch that was in progress when a snapshot arrived. The snapshot's
+            // configuration already includes it.
             return;
         }
         if !change.is_some_and(|change| self.configuration.take(change)) {
@@ -38,13 +42,15 @@ impl Raft {
             return self.on_leader_removed(change, effects);
         }
         if !self.votes() {
-            // It could go on until it is stopped, as etcd's does; but then the others' patience would begin only there.
+            // It could keep leading until it is stopped, as etcd does, but the followers' election timeouts would only
+            // start then.
             return self.leave(effects);
         }
         self.lead_members(effects);
     }
 
-    /// If this member's leader was removed, it has half of the shortest election time to hand over, however alive it is; an etcd never does.
+    /// A removed leader gets half of the minimum election timeout to transfer leadership, even if it keeps sending
+    /// heartbeats. An etcd leader never transfers in this case.
     fn on_leader_removed(&mut self, change: Option<Change>, effects: &mut Effects) {
         if let Role::Follower(follower) = &mut self.role
             && follower.leader.is_some_and(|leader| change == Some(Change::Remove(leader)))
@@ -55,14 +61,15 @@ impl Raft {
         }
     }
 
-    /// Brings a leader's members in line with the configuration. Fewer voters may mean that more is committed or proved.
+    /// Syncs the leader's progress map with the configuration. A smaller quorum may commit more entries or confirm more
+    /// reads.
     pub(super) fn lead_members(&mut self, effects: &mut Effects) {
         let last = self.log.last().index;
         let others: Vec<MemberId> = self.others().collect();
         let Role::Leader(leader) = &mut self.role else { unreachable!("only a leader has members") };
         let alone = leader.members.is_empty();
         leader.members.retain(|member, _| others.contains(member));
-        // Whoever left, or votes no more, cannot inherit.
+        // Abort the transfer if the transferee is no longer a voter.
         leader.transfer = leader.transfer.filter(|transfer| self.configuration.voters.contains(&transfer.to));
         for member in others {
             leader.members.entry(member).or_insert_with(|| Progress::joined(last));
@@ -76,7 +83,7 @@ impl Raft {
         self.release_reads(effects);
     }
 
-    /// Why this member must not stand for election now.
+    /// The reason why this member must not campaign now, if any.
     pub(super) fn ignore_campaign(&self) -> Option<Ignored> {
         if !self.votes() {
             return Some(Ignored::NotVoter);
@@ -88,14 +95,14 @@ impl Raft {
         (pends && !mutated!(self.config, CampaignBeforeChange)).then_some(Ignored::ChangePending)
     }
 
-    /// Remembers that a campaign is due as soon as the changes that stand in its way are applied.
+    /// Defers a campaign until the pending membership changes are applied.
     pub(super) const fn put_off_campaign(&mut self, cause: Cause) {
         if let Role::Follower(follower) = &mut self.role {
             follower.due = Some(cause);
         }
     }
 
-    /// Begins the campaign that was put off, if nothing stands in its way any more.
+    /// Starts the deferred campaign if nothing blocks it any more.
     pub(super) fn resume_campaign(&mut self, effects: &mut Effects) {
         if let Role::Follower(follower) = &mut self.role
             && let Some(cause) = follower.due

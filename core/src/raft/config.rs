@@ -1,76 +1,73 @@
-//! What a member is told at its start and never changes: its name, its patience, its bounds.
+//! The static configuration of a Raft member: its ID, timeouts and limits.
 //!
-//! Every bound of this engine is named here, with the relations that must hold between bounds. The engine never counts
-//! time: a [`Delay`] goes out with an effect and the shell draws a point in it.
+//! All of the engine's limits are defined here, with the relations that must hold between them. The engine does not
+//! measure time: an effect carries a [`Delay`], and the host picks a random duration within it.
 
 use crate::ids::MemberId;
 
-/// A stretch of time in the shell's own beat (the heartbeat interval).
+/// A duration in host ticks. One tick is the heartbeat interval.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct Ticks(pub u32);
 
-/// A range to draw a waiting time from; both ends are allowed.
+/// An inclusive range from which the host picks a random timeout.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct Delay {
-    /// The shortest wait.
     pub min: Ticks,
-    /// The longest wait.
     pub max: Ticks,
 }
 
-/// How one member behaves. Start from [`Config::new`] and change fields.
+/// The configuration of one member. Start from [`Config::new`] and override fields.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct Config {
-    /// This member.
+    /// This member's ID.
     pub id: MemberId,
-    /// How long a follower waits for its leader before it asks for votes. `min` is also how long a leader is believed alive.
+    /// The election timeout. `min` is also the duration of the leader lease.
     pub election: Delay,
-    /// How often a leader speaks.
+    /// The heartbeat interval.
     pub heartbeat: Delay,
-    /// Ask whether an election could be won before raising the term (Raft thesis, section 9.6).
+    /// Whether to run a pre-vote before incrementing the term (Raft thesis, section 9.6).
     pub pre_vote: bool,
-    /// The bounds.
     pub limits: Limits,
-    /// The known bug that this member carries, in builds that prove the checkers can fail.
+    /// The injected bug, in builds that verify that the checkers can fail.
     #[cfg(mutants)]
     pub mutant: Option<crate::mutants::RaftMutant>,
 }
 
-/// The bounds of one member's memory and messages.
+/// Limits on a member's memory and messages.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub struct Limits {
-    /// Bytes of entries in one append message; a single larger entry still travels, alone.
+    /// Maximum entry bytes per append message. A single larger entry is sent alone.
     pub append_bytes_max: u64,
-    /// Append messages to one member that may be unanswered.
+    /// Maximum unacknowledged append messages per follower.
     pub in_flight_messages_max: u32,
-    /// Bytes of entries to one member that may be unanswered.
+    /// Maximum unacknowledged entry bytes per follower.
     pub in_flight_bytes_max: u64,
-    /// Entries in one batch to apply.
+    /// Maximum entries per apply batch.
     pub apply_entries_max: u32,
-    /// Bytes of entries in one batch to apply; a single larger entry still comes, alone.
+    /// Maximum entry bytes per apply batch. A single larger entry is applied alone.
     pub apply_bytes_max: u64,
-    /// Reads that wait for their index.
+    /// Maximum pending ReadIndex requests.
     pub reads_open_max: u32,
-    /// Read rounds that wait for their quorum; later reads gather for the next round.
+    /// Maximum ReadIndex rounds waiting for a quorum. Further reads are queued for the next round.
     pub read_rounds_max: u32,
-    /// Bytes that a leader appended and nobody has committed yet.
+    /// Maximum bytes that a leader may have appended but not committed.
     pub uncommitted_bytes_max: u64,
 }
 
 impl Ticks {
-    /// One beat.
+    /// One tick.
     pub const ONE: Self = Self(1);
 }
 
 impl Delay {
-    /// Somewhere from `min` to `max` ticks.
+    /// Between `min` and `max` ticks, inclusive.
     #[must_use]
     pub const fn between(min: u32, max: u32) -> Self {
         assert!(min <= max);
         Self { min: Ticks(min), max: Ticks(max) }
     }
 
-    /// Exactly this long.
+    /// A fixed delay.
     #[must_use]
     pub const fn exactly(ticks: Ticks) -> Self {
         Self { min: ticks, max: ticks }
@@ -78,7 +75,7 @@ impl Delay {
 }
 
 impl Config {
-    /// A member with etcd's defaults.
+    /// A configuration with etcd's defaults.
     #[must_use]
     pub const fn new(id: MemberId) -> Self {
         Self {
@@ -94,9 +91,9 @@ impl Config {
 }
 
 impl Limits {
-    /// etcd's bounds where it has them, but for smaller appends; ours where it has none.
+    /// etcd's limits where it has them, except for smaller appends. The remaining ones are specific to detcd.
     pub const DEFAULT: Self = Self {
-        // A leader encodes a message in one go, and what it has for other members waits meanwhile.
+        // A leader encodes a message without yielding, which delays its messages to other members.
         append_bytes_max: MIB / 16,
         in_flight_messages_max: 512,
         in_flight_bytes_max: 64 * MIB,
@@ -113,10 +110,10 @@ const ELECTION: Delay = Delay::between(10, 19);
 const HEARTBEAT: Delay = Delay::exactly(Ticks::ONE);
 
 const _: () = {
-    // A leader speaks several times before patience ends.
+    // Several heartbeats fit into one election timeout.
     assert!(HEARTBEAT.max.0 * 5 <= ELECTION.min.0);
     let limits = Limits::DEFAULT;
-    // One full message fits in the window, and what may be in flight may be uncommitted.
+    // A full message fits in the in-flight window, and a full window fits in the uncommitted limit.
     assert!(limits.append_bytes_max <= limits.in_flight_bytes_max);
     assert!(limits.in_flight_bytes_max <= limits.uncommitted_bytes_max);
     assert!(0 < limits.read_rounds_max && limits.read_rounds_max <= limits.reads_open_max);

@@ -1,7 +1,7 @@
-//! Who belongs to the cluster, and the one kind of step in which that changes (Raft thesis, section 4.1).
+//! The cluster's voters and learners, and single-member changes to them (Raft thesis, section 4.1).
 //!
-//! Invariant: nobody is both voter and learner. One change adds or removes one member, so the majorities of two neighbouring
-//! configurations share a member.
+//! Invariant: no member is both a voter and a learner. A change adds or removes one member, so the quorums of two
+//! consecutive configurations overlap.
 
 use alloc::collections::BTreeSet;
 use core::fmt;
@@ -9,34 +9,34 @@ use core::fmt;
 use crate::ids::MemberId;
 use crate::membership::Membership;
 
-/// The members of a cluster, as one of them knows them.
+/// The members of the cluster, as one member knows them.
 #[derive(Clone, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct Configuration {
-    /// Who votes and counts.
+    /// Members that vote and count towards a quorum.
     pub voters: BTreeSet<MemberId>,
-    /// Who gets the log and counts for nothing.
+    /// Members that receive the log but do not count towards a quorum.
     pub learners: BTreeSet<MemberId>,
 }
 
-/// One step from a configuration to the next.
+/// A single-member configuration change.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum Change {
-    /// This member votes from now on; a learner is promoted.
+    /// Adds a voter, or promotes a learner.
     AddVoter(MemberId),
-    /// This member listens from now on.
+    /// Adds a learner.
     AddLearner(MemberId),
-    /// This member belongs to the cluster no more.
+    /// Removes a member.
     Remove(MemberId),
 }
 
 impl Configuration {
-    /// A cluster in which everyone votes.
+    /// A configuration without learners.
     #[must_use]
     pub fn of_voters(voters: impl IntoIterator<Item = MemberId>) -> Self {
         Self { voters: voters.into_iter().collect(), learners: BTreeSet::new() }
     }
 
-    /// What a membership means to Raft.
+    /// The Raft configuration for a membership.
     #[must_use]
     pub fn of(membership: &Membership) -> Self {
         let mut configuration = Self::default();
@@ -47,24 +47,24 @@ impl Configuration {
         configuration
     }
 
-    /// Whether this member belongs to the cluster.
+    /// Whether `member` is a voter or a learner.
     #[must_use]
     pub fn contains(&self, member: MemberId) -> bool {
         self.voters.contains(&member) || self.learners.contains(&member)
     }
 
-    /// Whether this member votes and nobody else does.
+    /// Whether `member` is the only voter.
     #[must_use]
     pub fn is_sole_voter(&self, member: MemberId) -> bool {
         self.voters.len() == 1 && self.voters.contains(&member)
     }
 
-    /// Everyone, voters first.
+    /// All members, voters first.
     pub fn members(&self) -> impl Iterator<Item = MemberId> {
         self.voters.iter().chain(&self.learners).copied()
     }
 
-    /// Takes a step. Returns whether it led anywhere else.
+    /// Applies a change. Returns whether the configuration changed.
     pub fn take(&mut self, change: Change) -> bool {
         match change {
             Change::AddVoter(member) => self.learners.remove(&member) | self.voters.insert(member),
@@ -73,7 +73,7 @@ impl Configuration {
         }
     }
 
-    /// Whether it could be somebody's: few enough members, none in two roles, none without a name.
+    /// Whether the member count is within the limit, no member has two roles, and no ID is zero.
     pub(super) fn is_sound(&self) -> bool {
         let count = self.voters.len() + self.learners.len();
         count <= MEMBERS_MAX && !self.contains(MemberId(0)) && self.voters.is_disjoint(&self.learners)
@@ -91,5 +91,5 @@ impl fmt::Display for Configuration {
     }
 }
 
-/// Members of one cluster. No cluster comes near it; a peer's bytes might.
+/// Maximum members per cluster. No real cluster comes close; this guards against malformed input from a peer.
 const MEMBERS_MAX: usize = 1024;

@@ -1,9 +1,9 @@
-//! What is on disk, what is on its way there, and the promises that wait for it.
+//! Tracks durable state, in-flight writes, and the messages that wait for them.
 //!
-//! A vote or an acknowledgement is a promise about this member's disk, so it waits behind the newest write that needs a
-//! sync. Writes finish in the order they were issued and are retired by count: a completion is never matched by index
-//! or term, which an overwritten tail would make ambiguous. Instead each write remembers what it makes durable *of the
-//! present log*, and a truncation shortens that memory.
+//! A vote or an acknowledgement asserts something about this member's disk, so it is deferred until the latest write
+//! that needs a sync has completed. Writes complete in the order they were issued and are retired by count. A
+//! completion is never matched by index or term, which an overwritten tail would make ambiguous. Instead, each write
+//! records how much *of the current log* it makes durable, and a truncation lowers that index.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -15,35 +15,32 @@ use super::message::Message;
 use super::snapshot::Snapshot;
 use crate::ids::{Index, MemberId, Term};
 
-/// The state of this member's disk, as far as the engine may know it.
+/// The engine's knowledge of what is on this member's disk.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct DurableState {
-    /// The term and vote on disk.
+    /// The durable term and vote.
     ballot: TermAndVote,
-    /// The newest entry of the present log that is on disk.
+    /// The last durable entry of the current log.
     last: Index,
-    /// The newest entry of the present log that was handed to the disk.
+    /// The last entry of the current log that was submitted for writing.
     handed: Index,
-    /// The newest hard state that was handed to the disk.
+    /// The last hard state that was submitted for writing.
     issued: HardState,
-    /// Writes under way, oldest first.
+    /// In-flight writes, oldest first.
     writing: VecDeque<Writing>,
-    /// The snapshot that took the log's place in this step.
+    /// The snapshot that replaced the log in this step.
     snapshot: Option<Snapshot>,
-    /// Promises made in this step.
+    /// The messages deferred in this step.
     promised: Vec<DeferredMessage>,
 }
 
-/// A term and the vote given in it.
+/// A term and the vote cast in it.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub struct TermAndVote {
-    /// The term.
     pub term: Term,
-    /// The vote.
     pub vote: Option<MemberId>,
 }
 
-/// One write under way.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 struct Writing {
     ballot: TermAndVote,
@@ -52,17 +49,15 @@ struct Writing {
     held: Vec<DeferredMessage>,
 }
 
-/// A message that says something about this member's disk.
+/// A message that may be sent only after preceding writes are durable.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct DeferredMessage {
-    /// To whom.
     pub to: MemberId,
-    /// What.
     pub message: Message,
 }
 
 impl DurableState {
-    /// A disk that holds this much.
+    /// Starts from the hard state and last index found on disk.
     #[must_use]
     pub const fn new(found: HardState, last: Index) -> Self {
         Self {
@@ -76,36 +71,36 @@ impl DurableState {
         }
     }
 
-    /// The newest entry of the present log that is on disk.
+    /// The last durable entry of the current log.
     #[must_use]
     pub const fn last(&self) -> Index {
         self.last
     }
 
-    /// The term and vote on disk.
+    /// The durable term and vote.
     #[must_use]
     pub const fn ballot(&self) -> TermAndVote {
         self.ballot
     }
 
-    /// How many writes are under way.
+    /// The number of in-flight writes.
     #[must_use]
     pub fn writing(&self) -> usize {
         self.writing.len()
     }
 
-    /// Whether a write that needs a sync is under way.
+    /// Whether a write that needs a sync is in flight.
     #[must_use]
     pub fn waits(&self) -> bool {
         self.writing.iter().any(|writing| writing.sync == Sync::Required)
     }
 
-    /// Keeps a message until all that was written before it, this step included, is on disk.
+    /// Defers a message until all preceding writes, including this step's, are durable.
     pub fn promise(&mut self, to: MemberId, message: Message) {
         hold(&mut self.promised, DeferredMessage { to, message });
     }
 
-    /// The log forgot everything after `keep`: no write, finished or not, makes more of the present log durable.
+    /// The log was truncated after `keep`. No write, completed or in flight, makes more of the current log durable.
     pub fn on_truncated(&mut self, keep: Index) {
         self.last = self.last.min(keep);
         self.handed = self.handed.min(keep);
@@ -114,9 +109,10 @@ impl DurableState {
         }
     }
 
-    /// The log gave way to a snapshot: of what was written before, only what is committed belongs to the present log.
+    /// A snapshot replaced the log. Of the earlier writes, only committed entries belong to the current log.
     ///
-    /// Nothing else is acknowledged any more, so that no acknowledgement of this term is beyond [`Self::last`]. That of the snapshot says more.
+    /// Deferred acknowledgements of other entries are dropped, so that no acknowledgement of this term exceeds
+    /// [`Self::last`]. The snapshot's acknowledgement supersedes them.
     pub fn on_replaced(&mut self, snapshot: Snapshot, committed: Index) {
         assert!(committed < snapshot.mark.index);
         self.on_truncated(committed);
@@ -129,7 +125,7 @@ impl DurableState {
         self.snapshot = Some(snapshot);
     }
 
-    /// The oldest `writes` are on disk: what they held may go.
+    /// The oldest `writes` writes are durable. Releases the messages that waited for them.
     pub fn on_persisted(&mut self, writes: u32, effects: &mut Effects) {
         assert!(0 < writes);
         assert!(writes as usize <= self.writing.len());
@@ -142,7 +138,8 @@ impl DurableState {
         effects.extend(released.into_iter().map(DeferredMessage::into_effect));
     }
 
-    /// Ends a step: one write for all that changed, then the step's promises, behind it or at once.
+    /// Ends a step: issues one write for all changes, then sends the step's deferred messages or queues them behind the
+    /// last write that needs a sync.
     pub fn settle(&mut self, log: &Log, hard_state: HardState, effects: &mut Effects) {
         self.write(log, hard_state, effects);
         if self.promised.is_empty() {
@@ -172,7 +169,7 @@ impl DurableState {
         effects.push(Effect::Append(Write { snapshot, entries, hard_state: changed, sync }));
     }
 
-    /// Facts that hold between any two steps.
+    /// Asserts the invariants that hold between steps.
     pub(super) fn check(&self, log: &Log, hard_state: HardState) {
         assert!(self.promised.is_empty());
         assert!(self.snapshot.is_none());
@@ -197,7 +194,7 @@ impl DeferredMessage {
         Effect::Send { to: self.to, message: self.message }
     }
 
-    /// Whether saying `self` makes saying `other` before it needless. Acknowledgements are cumulative.
+    /// Whether `self` makes an earlier `other` redundant. Acknowledgements are cumulative.
     fn covers(&self, other: &Self) -> bool {
         if self == other {
             return true;
@@ -212,7 +209,7 @@ impl DeferredMessage {
     }
 }
 
-/// Adds a promise unless another one says as much; a repeated request must not add to memory.
+/// Defers a message unless another one covers it, so that repeated requests do not consume memory.
 fn hold(held: &mut Vec<DeferredMessage>, promise: DeferredMessage) {
     if held.iter().any(|other| other.covers(&promise)) {
         return;
@@ -223,12 +220,12 @@ fn hold(held: &mut Vec<DeferredMessage>, promise: DeferredMessage) {
     }
 }
 
-/// The earlier name of [`DurableState`].
+/// Deprecated alias of [`DurableState`].
 #[deprecated = "is called `DurableState`"]
 pub type Durable = DurableState;
-/// The earlier name of [`TermAndVote`].
+/// Deprecated alias of [`TermAndVote`].
 #[deprecated = "is called `TermAndVote`"]
 pub type Ballot = TermAndVote;
-/// The earlier name of [`DeferredMessage`].
+/// Deprecated alias of [`DeferredMessage`].
 #[deprecated = "is called `DeferredMessage`"]
 pub type Promise = DeferredMessage;

@@ -1,6 +1,6 @@
-//! Everything a member asks of its shell: imperatives, plain data.
+//! The outputs of Raft: actions for the host to execute, as plain data.
 //!
-//! An effect that exists is already allowed: whatever must be on disk before it, is.
+//! An effect is safe to execute as soon as it is emitted: whatever must be durable before it already is.
 
 use alloc::vec::Vec;
 use core::fmt;
@@ -12,86 +12,80 @@ use super::message::Message;
 use super::snapshot::Snapshot;
 use crate::ids::{Index, MemberId, Term, Ticket};
 
-/// What a step asks for, in order. The caller owns it and uses it again.
+/// The effects of a step, in order. The caller owns the buffer and reuses it.
 pub type Effects = Vec<Effect>;
 
-/// One thing to do.
+/// An action for the host.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub enum Effect {
-    /// Write to the log file. Writes are carried out in order and each is answered by a count in `Input::Persisted`.
+    /// Write to the WAL. Execute writes in order, and report completed ones by count with `Input::Persisted`.
     Append(Write),
-    /// Send a message; it may get lost.
+    /// Send a message. Delivery is not guaranteed.
     Send {
-        /// To whom.
         to: MemberId,
-        /// What.
         message: Message,
     },
-    /// Start a timer, or start it anew.
+    /// Start or reset a timer.
     Arm {
-        /// Which.
         timer: Timer,
-        /// When it expires: drawn by the shell.
+        /// The range from which the host picks the timeout.
         within: Delay,
     },
-    /// Carry out committed entries that are on the local disk, then say `Input::Applied`. One batch at a time.
+    /// Apply entries that are committed and locally durable, then report `Input::Applied`. One batch at a time.
     Apply {
-        /// In order, without a gap, each exactly once since the start.
+        /// In order and without gaps. Each entry is delivered exactly once since the start.
         entries: Vec<Entry>,
     },
-    /// Freeze the store at what is durable there, for a member that needs entries which are gone; then say `SnapshotMade`.
-    /// The bytes go out with the `Send` of the snapshot's message.
+    /// Snapshot the store's durable state for a follower that needs compacted entries, then report `SnapshotMade`. The
+    /// data is transferred with the `Send` of the snapshot message.
     MakeSnapshot {
-        /// The member.
+        /// The follower.
         to: MemberId,
     },
-    /// Put the store that came with this snapshot in place of the present one, then say `Input::Applied` for its mark. The
-    /// log's write of it is durable and no batch is out.
+    /// Replace the store with the one received with this snapshot, then report `Input::Applied` for the snapshot's
+    /// index. The snapshot's WAL record is durable, and no apply batch is in progress.
     Install {
-        /// The snapshot.
         snapshot: Snapshot,
     },
     /// A read is linearizable once everything up to `index` is applied.
     ReadReady {
-        /// Who asked.
+        /// Identifies the request.
         ticket: Ticket,
-        /// Where to read.
+        /// The read index.
         index: Index,
     },
-    /// A proposal or read is refused. A proposal refused here was not appended and not passed on.
+    /// A proposal or read was refused. A refused proposal was neither appended nor forwarded.
     Refused {
-        /// Who asked.
+        /// Identifies the request.
         ticket: Ticket,
-        /// Why.
         why: Refusal,
     },
-    /// The term or its known leader is another one now.
+    /// The term or its known leader changed.
     LeaderChanged {
-        /// The term.
         term: Term,
         /// Its leader, if known.
         leader: Option<MemberId>,
     },
-    /// Something had no effect, and this is the reason: a log line, a metric and a mark for tests.
+    /// An input was ignored. Used for server logs, metrics and tests.
     Ignored {
-        /// The member it came from or was for, if any.
+        /// The member that the input came from or concerned, if any.
         from: Option<MemberId>,
-        /// The reason.
         why: Ignored,
     },
 }
 
-/// What a message of another member came to, beside its effects.
+/// The result of receiving a message, in addition to its effects.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum Received {
-    /// The effects say it all. A store that came with the message is not needed.
+    /// Only the effects need handling. Snapshot data that came with the message can be discarded.
     Handled,
-    /// The store that came with the message is needed: `Install` will ask for it.
+    /// Keep the snapshot data that came with the message: `Install` will need it.
     SnapshotAccepted,
 }
 
 /// A leader's heartbeat commits entries that this member acknowledged and does not have: its log lost them. The member
-/// halts, because its votes and acknowledgements could lose committed entries. The caller should exit, and must not restart
+/// halts, because its votes and acknowledgements could lose committed entries. The caller should exit, and must not
+/// restart
 /// the member from the same log. See [`Raft::log_lost`](super::Raft::log_lost).
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub struct LogLost {
@@ -107,119 +101,120 @@ impl fmt::Display for LogLost {
 
 impl core::error::Error for LogLost {}
 
-/// One write of the log file.
+/// One write to the WAL.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct Write {
-    /// The log before this is void, and entries go on after its mark. Written first.
+    /// Invalidates the preceding log. Entries continue after the snapshot's position. Written first.
     pub snapshot: Option<Snapshot>,
-    /// New entries, in order. The first may stand at or before the log's end: then what it meets is overwritten.
+    /// New entries, in order. If the first index is at or before the end of the log, they overwrite the existing
+    /// entries.
     pub entries: Vec<Entry>,
     /// The hard state after these entries, if it changed.
     pub hard_state: Option<HardState>,
-    /// Whether the disk must confirm it.
+    /// Whether the write must be synced.
     pub sync: Sync,
 }
 
-/// Whether a write counts only when the disk has confirmed it.
+/// Whether a write must be synced before it is reported as persisted.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum Sync {
-    /// Only the commit index moved: losing it is harmless. It is still counted as a write.
+    /// Only the commit index changed, which is safe to lose. It still counts as a write.
     NotNeeded,
-    /// Entries, a term, a vote or a snapshot.
+    /// The write contains entries, a term, a vote or a snapshot.
     Required,
 }
 
-/// Why a client's wish is refused.
+/// Why a client request was refused.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum Refusal {
-    /// A membership change is not carried out yet, or not known to be.
+    /// An earlier membership change is not yet applied, or not known to be.
     ChangePending,
-    /// An empty payload is the mark of a new term and cannot be proposed.
+    /// An empty payload is reserved for the first entry of a term and cannot be proposed.
     Empty,
-    /// Joint changes of the membership are never logged.
+    /// Joint consensus changes are not supported.
     JointChange,
-    /// The leader changed while the read waited.
+    /// The leader changed while the read was pending.
     LeaderChanged,
     /// No leader is known.
     NoLeader,
-    /// This member does not lead the term that was asked for.
+    /// This member is not the leader of the requested term.
     NotInTerm,
-    /// A bound is reached.
+    /// A limit was reached.
     TooMany,
-    /// The leader is making room for another one.
+    /// The leader is transferring leadership.
     Transferring,
 }
 
-/// Why something had no effect.
+/// Why an input was ignored.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum Ignored {
     /// An acknowledgement of entries that this leader does not have.
     AcceptBeyondLog,
-    /// A second answer of the same voter.
+    /// A duplicate response from the same voter.
     AnsweredBefore,
-    /// A change of the membership that is committed must be applied first.
+    /// A committed membership change must be applied first.
     ChangePending,
-    /// A heartbeat commits entries that this member does not have: its log lost something it had acknowledged. The member has
+    /// A heartbeat commits entries that this member does not have: its log lost acknowledged entries. The member has
     /// halted ([`LogLost`]), and repeats this effect for every later input.
     CommitBeyondLog,
-    /// The message names this very member as its sender.
+    /// The message's sender is this member itself.
     FromSelf,
-    /// A timer that no longer matters.
+    /// A timer that is no longer relevant expired.
     IdleTimer,
-    /// Joint changes of the membership are never logged.
+    /// Joint consensus changes are not supported.
     JointChange,
-    /// A candidate asks while the leader is alive (Raft thesis, section 4.2.3).
+    /// A vote request arrived during the leader's lease (Raft thesis, section 4.2.3).
     LeaderAlive,
-    /// The store is still older than the beginning of the log.
+    /// A snapshot is being installed: the store is behind the start of the log.
     Installing,
-    /// This member is the one that shall lead.
+    /// The transferee is already the leader.
     LeadsAlready,
-    /// The message is nothing a member could have sent.
+    /// No correct member could have sent the message.
     Malformed,
-    /// The member needs entries that are no longer in memory.
+    /// The follower needs entries that are no longer in the log.
     NeedsSnapshot,
-    /// A request for the leader, and none is known here.
+    /// A request for the leader arrived, but no leader is known.
     NoLeader,
-    /// The answer to a campaign that is over.
+    /// A vote response for a campaign that has ended.
     NotCandidate,
-    /// A follower is asked to campaign, and this member is none.
+    /// A request to campaign reached a member that is not a follower.
     NotFollower,
-    /// An answer for a leader that is no more, or a request for one.
+    /// A request or response for the leader reached a member that is not the leader.
     NotLeader,
-    /// A snapshot in which its receiver is no member.
+    /// The snapshot's configuration does not include its recipient.
     NotInSnapshot,
-    /// Who does not vote cannot lead.
+    /// A non-voter cannot campaign or receive leadership.
     NotVoter,
-    /// A message of an older term.
+    /// A message from an older term.
     OlderTerm,
-    /// The snapshot that waited to be installed is too old by now: its bytes are not needed.
+    /// A snapshot that waited to be installed was superseded. Its data can be discarded.
     SnapshotOvertaken,
-    /// The log has the entries up to the snapshot: its bytes are not needed.
+    /// The log already has the entries up to the snapshot. Its data can be discarded.
     SnapshotKnown,
-    /// What the snapshot says is committed here already: its bytes are not needed.
+    /// The snapshot's index is already committed here. Its data can be discarded.
     SnapshotTooOld,
-    /// A snapshot was made for nobody: it can be dropped.
+    /// No follower needs the snapshot that was made. It can be discarded.
     SnapshotUnwanted,
-    /// The rejection of an append that has been answered otherwise since.
+    /// An append rejection that a later response has superseded.
     StaleRejection,
-    /// A report about a snapshot that is not on its way any more.
+    /// A status report for a snapshot that is no longer in flight.
     StaleReport,
-    /// An answer from a member that is not in the configuration.
+    /// A response from a member that is not in the configuration.
     Stranger,
-    /// A bound is reached.
+    /// A limit was reached.
     TooMany,
-    /// A leader's message in a term that has another leader.
+    /// A leader's message for a term that has a different leader.
     TwoLeaders,
-    /// The one that the leader made room for did not come.
+    /// The leadership transfer timed out.
     TransferTooSlow,
-    /// The leader is making room for another one.
+    /// The leader is transferring leadership.
     Transferring,
-    /// The answer to a read that nobody waits for.
+    /// A ReadIndex response that matches no pending read.
     UnknownRead,
 }
 
 impl Ignored {
-    /// All of them, for the test that looks for each in some script.
+    /// All variants, for the test that checks that some script covers each one.
     pub const ALL: [Self; 31] = [
         Self::AcceptBeyondLog,
         Self::AnsweredBefore,

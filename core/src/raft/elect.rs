@@ -1,6 +1,7 @@
-//! Elections: patience, pre-vote, vote (Raft paper, section 5.2; thesis, section 9.6).
+//! Elections: timeout, pre-vote and vote (Raft paper, section 5.2; thesis, section 9.6).
 //!
-//! Invariant: one vote per term. A vote leaves after it is on disk, and a candidate's own vote counts after it is on disk.
+//! Invariant: a member votes once per term. A vote is sent, and a candidate's own vote is counted, only after it is
+//! durable.
 
 use super::Raft;
 use super::effect::{Effect, Effects, Ignored};
@@ -12,17 +13,18 @@ use crate::ids::{MemberId, Term};
 use crate::mutants::mutated;
 
 impl Raft {
-    /// Patience is over.
+    /// Handles the election timeout.
     pub(super) fn on_election_expired(&mut self, effects: &mut Effects) {
         if matches!(self.role, Role::Leader(_)) {
             return self.ignore(None, Ignored::IdleTimer, effects);
         }
         if matches!(self.role, Role::Candidate(_)) && self.durable.ballot().term < self.hard_state.term {
-            // Nobody was asked yet, as the own vote is still on its way to a slow disk: another term would only add to it.
+            // No vote request has been sent, because this member's own vote is still waiting for a slow disk. A new
+            // term would only add another write.
             return self.arm_election(effects);
         }
         if let Some(why) = self.ignore_campaign() {
-            // Patience goes on: a change that is under way may make it a voter.
+            // Keep the election timer running: a pending change may make this member a voter.
             self.arm_election(effects);
             self.put_off_campaign(Cause::Timeout);
             return self.ignore(None, why, effects);
@@ -30,7 +32,7 @@ impl Raft {
         self.stand(Cause::Timeout, effects);
     }
 
-    /// Stands for election. A sole voter has nobody to ask and nobody to disturb.
+    /// Starts an election. A sole voter skips the pre-vote, because it cannot disrupt another member.
     pub(super) fn stand(&mut self, cause: Cause, effects: &mut Effects) {
         assert!(self.votes());
         let asks_first = self.config.pre_vote && cause == Cause::Timeout && !self.is_sole_voter();
@@ -52,7 +54,7 @@ impl Raft {
         }
     }
 
-    /// The own vote may have reached the disk.
+    /// Counts this member's own vote if it has become durable.
     pub(super) fn count_own_vote(&mut self, effects: &mut Effects) {
         let ballot = self.durable.ballot();
         let voted = ballot.term == self.hard_state.term && ballot.vote == Some(self.config.id);
@@ -61,7 +63,7 @@ impl Raft {
         }
     }
 
-    /// A candidate asks for a vote in this term.
+    /// Handles a vote request for the current term.
     pub(super) fn on_vote_request(&mut self, from: MemberId, last: LogPosition, effects: &mut Effects) {
         let term = self.hard_state.term;
         if !self.may_vote_for(from) || !self.is_up_to_date(last) {
@@ -76,7 +78,7 @@ impl Raft {
         self.durable.promise(from, message);
     }
 
-    /// Somebody asks whether it would get a vote in `term`, this one or a later one. Nothing is promised.
+    /// Handles a pre-vote request for the current or a later term. The response is not binding.
     pub(super) fn on_pre_vote_request(&self, from: MemberId, term: Term, last: LogPosition, effects: &mut Effects) {
         assert!(self.hard_state.term <= term);
         let free = self.hard_state.term < term || self.may_vote_for(from);
@@ -88,7 +90,7 @@ impl Raft {
         effects.push(Effect::Send { to: from, message });
     }
 
-    /// A voter answered the campaign of this term.
+    /// Handles a vote response for the current term.
     pub(super) fn on_vote_answer(&mut self, from: MemberId, answer: VoteReply, effects: &mut Effects) {
         match self.role {
             Role::Candidate(_) => self.count(from, answer, effects),
@@ -98,7 +100,7 @@ impl Raft {
         }
     }
 
-    /// A voter answered the question before a campaign. A grant names the coming term, a refusal the present one.
+    /// Handles a pre-vote response. A grant carries the next term, and a refusal the current one.
     pub(super) fn on_pre_vote_answer(&mut self, from: MemberId, term: Term, answer: VoteReply, effects: &mut Effects) {
         let asked = answer == VoteReply::Refused || term == self.hard_state.term.next();
         match self.role {
@@ -114,7 +116,7 @@ impl Raft {
             unreachable!("only a candidate counts votes")
         };
         if !votes.note(voter, answer) {
-            // The own vote is looked at after every write; that is no news worth telling.
+            // This member's own vote is rechecked after every write, so that duplicate is not reported.
             if voter != self.config.id {
                 self.ignore(Some(voter), Ignored::AnsweredBefore, effects);
             }
@@ -138,12 +140,12 @@ impl Raft {
         }
     }
 
-    /// A candidate needs a log at least as good as the voter's (paper, section 5.4.1).
+    /// Whether the candidate's log is at least as up to date as this member's (paper, section 5.4.1).
     fn is_up_to_date(&self, last: LogPosition) -> bool {
         self.log.last() <= last || mutated!(self.config, VoteWithoutLogCheck)
     }
 
-    /// Whether a leader is alive as far as this member knows. A leader never doubts itself here.
+    /// Whether this member considers the leader alive. Always true on the leader itself.
     pub(super) fn in_lease(&self) -> bool {
         match &self.role {
             Role::Leader(_) => true,
@@ -152,7 +154,7 @@ impl Raft {
         }
     }
 
-    /// The leader's lease ended, or the leader's own look for its quorum is due.
+    /// On a follower, ends the leader's lease. On a leader, runs the quorum check.
     pub(super) fn on_leader_alive_expired(&mut self, effects: &mut Effects) {
         match &mut self.role {
             Role::Follower(follower) if follower.lease == LeaderLease::Running => follower.lease = LeaderLease::Over,

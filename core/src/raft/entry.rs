@@ -1,7 +1,7 @@
-//! What the log is made of, and the gate through which foreign entries come in.
+//! Raft log entries, and the validation of entries from outside.
 //!
-//! Invariant of a [`Run`]: its indexes have no gap and its terms never go back, so it is something a leader could have
-//! written. Peers and the disk both come through [`Run::parse`]; nothing behind it checks again.
+//! Invariant: [`ContiguousEntries`] has consecutive indexes and non-decreasing terms, so a leader could have written
+//! it. Entries from peers and from disk both pass through [`ContiguousEntries::parse`], and are not checked again.
 
 use alloc::vec::Vec;
 use core::fmt;
@@ -10,85 +10,82 @@ use bytes::Bytes;
 
 use crate::ids::{Index, MemberId, Term};
 
-/// One place in the replicated log. Raft never looks into the payload.
+/// An entry of the replicated log. The payload is opaque to Raft.
 #[derive(Clone, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct Entry {
     /// The term of the leader that appended it.
     pub term: Term,
-    /// Its place.
     pub index: Index,
-    /// Who it is for.
     pub kind: EntryKind,
-    /// What it says. Empty in the first entry of every term.
+    /// Empty in the first entry of every term.
     pub payload: Bytes,
 }
 
-/// Who an entry is for; etcd's entry types.
+/// etcd's entry types.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum EntryKind {
-    /// The state machine.
+    /// A command for the state machine.
     #[default]
     Normal,
-    /// The configuration, one member at a time.
+    /// A single-member configuration change.
     ConfChange,
-    /// The configuration, joint. etcd never logs one; whoever applies it stops.
+    /// A joint configuration change. etcd never logs one, and a member that applies one stops.
     ConfChangeV2,
 }
 
-/// A place in the log and the term found there: two logs that agree on a mark agree on everything before it.
+/// A log index and the term of its entry. Two logs that agree on a position agree on everything before it.
 ///
-/// Ordered as Raft compares logs (paper, section 5.4.1): by term, then by length.
+/// Ordered as Raft compares logs (paper, section 5.4.1): by term, then by index.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct LogPosition {
-    /// The term of the entry there. Zero before the first entry.
+    /// The entry's term. Zero before the first entry.
     pub term: Term,
-    /// The place.
     pub index: Index,
 }
 
-/// What a member must remember across a crash besides its entries.
+/// The state that a member must persist in addition to its entries.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, PartialEq)]
 pub struct HardState {
-    /// The newest term seen.
+    /// The latest term seen.
     pub term: Term,
-    /// Who got this member's vote in that term.
+    /// The member voted for in that term.
     pub vote: Option<MemberId>,
-    /// How far the log was known to be committed. May lag: it is rebuilt by the next leader.
+    /// The highest index known to be committed. It may lag, because the next leader restores it.
     pub commit: Index,
 }
 
-/// Entries that some leader could have written after `after`. Holding one is the proof.
+/// Entries that are validated to follow `after` and each other.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct ContiguousEntries {
     after: LogPosition,
     entries: Vec<Entry>,
 }
 
-/// Why foreign entries are no run.
+/// Why entries failed validation.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum NotContiguous {
-    /// An entry does not follow the one before it.
+    /// An entry's index does not follow the previous one.
     Gap {
-        /// The place before.
+        /// The previous index.
         after: Index,
-        /// The place found.
+        /// The index found.
         found: Index,
     },
-    /// An entry is of an older term than the one before it, or of none that ever was.
+    /// An entry's term is lower than the previous one, or zero.
     TermWentBack {
-        /// The place.
+        /// The entry's index.
         at: Index,
     },
 }
 
 impl Entry {
-    /// What it costs in messages and memory: its payload and an upper bound of the wire's own fields.
+    /// The size used for message and memory limits: the payload plus an upper bound on the encoding overhead.
     #[must_use]
     pub const fn size(&self) -> u64 {
         self.payload.len() as u64 + ENTRY_OVERHEAD
     }
 
-    /// Where it stands.
+    /// The entry's position in the log.
     #[must_use]
     pub const fn mark(&self) -> LogPosition {
         LogPosition { term: self.term, index: self.index }
@@ -96,10 +93,9 @@ impl Entry {
 }
 
 impl LogPosition {
-    /// The place before the first entry.
+    /// The position before the first entry.
     pub const ZERO: Self = Self { term: Term(0), index: Index::ZERO };
 
-    /// The mark of `index` at `term`.
     #[must_use]
     pub const fn new(index: Index, term: Term) -> Self {
         Self { term, index }
@@ -122,13 +118,13 @@ impl ContiguousEntries {
         Ok(Self { after, entries })
     }
 
-    /// The place the entries follow.
+    /// The position that the entries follow.
     #[must_use]
     pub const fn after(&self) -> LogPosition {
         self.after
     }
 
-    /// The place of the newest entry, or `after` if there is none.
+    /// The position of the last entry, or `after` if there is none.
     #[must_use]
     pub fn last(&self) -> LogPosition {
         self.entries.last().map_or(self.after, Entry::mark)
@@ -140,7 +136,7 @@ impl ContiguousEntries {
         &self.entries
     }
 
-    /// Gives up the proof for the entries.
+    /// Unwraps the entries.
     #[must_use]
     pub fn into_entries(self) -> Vec<Entry> {
         self.entries
@@ -178,18 +174,18 @@ impl fmt::Display for NotContiguous {
     }
 }
 
-/// Places beyond this come from no log that was ever written; refusing them keeps the next place countable.
+/// No real log reaches this index. Rejecting larger ones keeps increments from overflowing.
 pub(super) const INDEX_MAX: Index = Index(u64::MAX / 2);
 
 /// Two varints of ten bytes, three tags, a kind and a length.
 const ENTRY_OVERHEAD: u64 = 32;
 
-/// The earlier name of [`LogPosition`].
+/// Deprecated alias of [`LogPosition`].
 #[deprecated = "is called `LogPosition`"]
 pub type Mark = LogPosition;
-/// The earlier name of [`ContiguousEntries`].
+/// Deprecated alias of [`ContiguousEntries`].
 #[deprecated = "is called `ContiguousEntries`"]
 pub type Run = ContiguousEntries;
-/// The earlier name of [`NotContiguous`].
+/// Deprecated alias of [`NotContiguous`].
 #[deprecated = "is called `NotContiguous`"]
 pub type Broken = NotContiguous;

@@ -1,4 +1,4 @@
-//! The part of the Raft log that is on disk only: what Raft still has to know about it.
+//! Metadata that Raft keeps for log entries that are only on disk.
 //!
 //! An evicted entry is not an [`Entry`] with an empty payload. It has no `Entry` at all, so it cannot be sent or
 //! applied by mistake. Memory grows with the number of terms and configuration changes, not with the number of entries.
@@ -27,7 +27,7 @@ pub struct EntryRange {
     pub first: Index,
     /// The last index, inclusive.
     pub last: Index,
-    /// The term of all of them.
+    /// The term of all entries in the range.
     pub term: Term,
 }
 

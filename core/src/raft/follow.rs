@@ -1,7 +1,7 @@
 //! The follower's side of replication (Raft paper, section 5.3).
 //!
-//! Invariant: after an append is accepted, the log agrees with the leader's up to the acknowledged place, and the
-//! acknowledgement leaves when that is on disk. Nothing at or before the commit index is ever overwritten.
+//! Invariant: after an append is accepted, the log matches the leader's up to the acknowledged index, and the
+//! acknowledgement is sent once those entries are durable. Nothing at or before the commit index is ever overwritten.
 
 use alloc::vec::Vec;
 
@@ -15,7 +15,7 @@ use crate::ids::{Index, MemberId};
 use crate::mutants::mutated;
 
 impl Raft {
-    /// A leader of this term sent entries after `previous`.
+    /// Handles an append from the leader of the current term.
     pub(super) fn on_append(
         &mut self,
         from: MemberId,
@@ -32,7 +32,7 @@ impl Raft {
             return;
         }
         if previous.index < self.hard_state.commit {
-            // An old append: what is committed agrees already.
+            // A stale append. Committed entries already match.
             return self.accept(from, self.hard_state.commit, effects);
         }
         if self.log.term_at(previous.index) != Some(previous.term) && !self.takes_unmatched(previous) {
@@ -44,7 +44,7 @@ impl Raft {
         self.accept(from, agreed, effects);
     }
 
-    /// The leader is alive, and this much is committed.
+    /// Handles a heartbeat and its commit index.
     pub(super) fn on_heartbeat(
         &mut self,
         from: MemberId,
@@ -59,8 +59,8 @@ impl Raft {
             return Err(self.halt(from, effects));
         }
         self.raise_commit(commit);
-        // It promises nothing about the disk, so it need not wait: whoever could lead a later term has a vote on disk at a
-        // member of every majority, and that member cannot answer here.
+        // The response asserts nothing about the disk, so it need not wait. The leader of any later term has a durable
+        // vote on some member of every quorum, and that member cannot respond in this term.
         let message = Message::HeartbeatAnswered { term: self.hard_state.term, context };
         effects.push(Effect::Send { to: from, message });
         Ok(())
@@ -75,13 +75,13 @@ impl Raft {
     }
 
     fn reject(&self, to: MemberId, previous: LogPosition, effects: &mut Effects) {
-        // A valid leader has everything that is committed here, so the base is always a place of agreement.
+        // A valid leader has every entry that is committed here, so the logs always match at the base.
         let hint = self.log.newest_within(previous.index, previous.term).unwrap_or_else(|| self.log.base());
         let message = Message::AppendRejected { term: self.hard_state.term, index: previous.index, hint };
         effects.push(Effect::Send { to, message });
     }
 
-    /// Takes over what is new in a run that follows a matching place; only a differing entry cuts off what is behind it.
+    /// Appends the new entries of a batch that follows a matching position. Only a conflicting entry truncates the log.
     fn merge(&mut self, run: ContiguousEntries) {
         let known = |entry: &&Entry| self.log.term_at(entry.index) == Some(entry.term);
         let skip = run.entries().iter().take_while(known).count();

@@ -1,7 +1,7 @@
-//! Proposals and reads: taken by the leader, passed on by everyone who knows one.
+//! Handles proposals and reads: the leader accepts them, and followers forward them to it.
 //!
-//! A proposal is passed on once and forgotten: whoever made it finds its answer when it comes back through the log, or
-//! gives up. Never repeated, so never appended twice by this path.
+//! A proposal is forwarded once and not tracked. The proposer either sees it come back through the log or times out. It
+//! is never retried here, so this path cannot append it twice.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -19,7 +19,7 @@ use crate::ids::{Index, MemberId, Term, Ticket};
 use crate::mutants::mutated;
 
 impl Raft {
-    /// A client wants something in the log.
+    /// Handles a proposal from a local client.
     pub(super) fn on_proposed(
         &mut self,
         ticket: Ticket,
@@ -38,7 +38,7 @@ impl Raft {
                 }
                 self.broadcast_append(SendWhen::NewEntries, effects);
             }
-            // What it is sent now may be lost, and who waits can ask again.
+            // A proposal forwarded now could be lost, whereas a refused client can retry.
             Some(_) if self.leader_leaves() => effects.push(Effect::Refused { ticket, why: Refusal::NoLeader }),
             Some(leader) => {
                 let proposals = vec![proposal];
@@ -72,32 +72,33 @@ impl Raft {
         matches!(&self.role, Role::Leader(leader) if leader.transfer.is_some())
     }
 
-    /// Whether the leader that this member follows was removed, and is about to make room for another one.
+    /// Whether this follower's leader was removed and is about to transfer leadership.
     const fn leader_leaves(&self) -> bool {
         matches!(&self.role, Role::Follower(follower) if follower.leader_leaves)
     }
 
-    /// Whether a change of the membership may be under way, seen from its leader: two at once could have majorities that do
-    /// not share a member (Raft thesis, section 4.1).
+    /// Whether this leader may have a membership change in progress. Two concurrent changes could produce disjoint
+    /// quorums (Raft thesis, section 4.1).
     fn change_pends(&self) -> bool {
         let pends = matches!(&self.role, Role::Leader(leader) if self.applied < leader.pending_change);
         pends && !mutated!(self.config, TwoChangesInFlight)
     }
 
-    /// Whether too much waits to be committed. Checked before an entry, so that a single large one is never stuck.
+    /// Whether the limit on uncommitted bytes is reached. Checked before appending, so a single large entry is never
+    /// blocked.
     fn is_full(&self) -> bool {
         let limit = self.config.limits.uncommitted_bytes_max;
         matches!(&self.role, Role::Leader(leader) if limit <= leader.uncommitted_bytes)
     }
 
-    /// A member passed proposals on.
+    /// Handles proposals forwarded by another member.
     pub(super) fn on_propose(&mut self, from: MemberId, proposals: Vec<Proposal>, effects: &mut Effects) {
         match self.leader() {
             Some(leader) if leader == self.config.id => {
                 for proposal in proposals {
                     match self.ignore_proposal(&proposal) {
                         Some(why) => self.ignore(Some(from), why, effects),
-                        // The place is taken all the same, as by etcd: whoever proposed it may find out.
+                        // Like etcd, append an empty entry in its place, which the proposer may notice.
                         None if proposal.kind == EntryKind::ConfChange && self.change_pends() => {
                             self.append_own(Proposal::EMPTY);
                         }
@@ -106,7 +107,7 @@ impl Raft {
                 }
                 self.broadcast_append(SendWhen::NewEntries, effects);
             }
-            // Two members that take each other for the leader must not play ball.
+            // Two members that each consider the other the leader must not forward in a loop.
             Some(leader) if leader != from => {
                 effects.push(Effect::Send { to: leader, message: Message::Propose { proposals } });
             }
@@ -118,7 +119,8 @@ impl Raft {
         if proposal.payload.is_empty() {
             return Some(Ignored::Malformed);
         }
-        // Whoever passes something on to a leader that was removed has not heard of that yet, and nobody would hear that it was lost.
+        // A removed leader keeps appending normal proposals: the sender does not know of the removal yet, and would not
+        // learn that they were dropped.
         if self.is_transferring() && (self.votes() || proposal.kind != EntryKind::Normal) {
             return Some(Ignored::Transferring);
         }
@@ -128,7 +130,8 @@ impl Raft {
         }
     }
 
-    /// Asks the leader for a client's read. The ticket is the token: unique, and new for every attempt.
+    /// Forwards a client's ReadIndex request to the leader. The ticket serves as the token, because it is unique per
+    /// attempt.
     pub(super) fn forward_read(&mut self, ticket: Ticket, effects: &mut Effects) {
         let origin = self.config.id;
         let limit = self.config.limits.reads_open_max as usize;
@@ -139,7 +142,7 @@ impl Raft {
         if limit <= follower.asked.len()
             && let Some(ticket) = follower.asked.pop_front()
         {
-            // The oldest has most likely been lost on its way, and its client gave up.
+            // The oldest request was most likely lost, and its client has given up.
             effects.push(Effect::Refused { ticket, why: Refusal::TooMany });
         }
         follower.asked.push_back(ticket);
@@ -147,7 +150,7 @@ impl Raft {
         effects.push(Effect::Send { to: leader, message: Message::ReadIndex { origin, token } });
     }
 
-    /// A member wants an index to read at.
+    /// Handles a ReadIndex request from another member.
     pub(super) fn on_read_index(&mut self, from: MemberId, origin: MemberId, token: Bytes, effects: &mut Effects) {
         match self.leader() {
             Some(leader) if leader == self.config.id => self.gather(ReadOrigin::Other { origin, token }, effects),
@@ -158,7 +161,7 @@ impl Raft {
         }
     }
 
-    /// The leader answered a read of this member.
+    /// Handles the leader's ReadIndex response.
     pub(super) fn on_read_index_answered(
         &mut self,
         from: MemberId,

@@ -17,10 +17,10 @@ use crate::ids::MemberId;
 /// Counted for each proposal besides its payload.
 const OVERHEAD_BYTES: usize = 128;
 
-/// What the queue needs to know of Raft.
+/// The leadership state that the queue depends on.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Leadership {
-    /// This member leads, and appends nothing until its transfer succeeds or times out.
+    /// This member is the leader, and appends nothing until its transfer succeeds or times out.
     Transferring,
     /// No leader is known.
     Unknown,
@@ -29,10 +29,11 @@ pub enum Leadership {
 }
 
 impl Leadership {
-    /// The state of a member.
+    /// The leadership state as `raft` sees it.
     #[must_use]
     pub fn of(raft: &Raft) -> Self {
-        // A removed leader appends forwarded proposals to the last: afterwards its messages are rejected.
+        // A removed leader keeps appending forwarded proposals until it steps down, because its messages are rejected
+        // afterwards.
         if raft.is_transferring() && raft.votes() {
             return Self::Transferring;
         }
@@ -45,7 +46,6 @@ impl Leadership {
 pub struct Forwarded {
     /// The member that forwarded them.
     pub from: MemberId,
-    /// The proposals.
     pub proposals: Vec<Proposal>,
 }
 
@@ -55,7 +55,7 @@ impl Forwarded {
     }
 }
 
-/// The queue. Times are measured from any fixed point.
+/// The queue of held proposals. Times are measured from any fixed point.
 #[derive(Clone, Debug)]
 pub struct HeldProposals {
     /// With their deadlines, oldest first.
@@ -63,7 +63,7 @@ pub struct HeldProposals {
     bytes: usize,
     bytes_max: usize,
     timeout: Duration,
-    /// From the start of this member's transfer until a leader is settled.
+    /// Set from the start of this member's transfer until a leader is known.
     is_holding: bool,
 }
 
@@ -74,7 +74,7 @@ impl HeldProposals {
         Self { queue: VecDeque::new(), bytes: 0, bytes_max, timeout, is_holding: false }
     }
 
-    /// Whether a transfer is under way. Must be called at least once per batch of Raft's inputs.
+    /// Whether a transfer is in progress. Must be called at least once per batch of Raft inputs.
     pub fn is_holding(&mut self, leadership: Leadership) -> bool {
         self.is_holding |= leadership == Leadership::Transferring;
         self.is_holding
@@ -89,7 +89,7 @@ impl HeldProposals {
         }
     }
 
-    /// Drops expired proposals. Once a leader is settled, returns it with all others, in their order.
+    /// Drops expired proposals. Once a leader is settled, returns it with the remaining proposals, in order.
     pub fn release(&mut self, leadership: Leadership, now: Duration) -> Option<(MemberId, Vec<Forwarded>)> {
         while let Some((_, expired)) = self.queue.pop_front_if(|(deadline, _)| *deadline <= now) {
             self.bytes -= expired.bytes();

@@ -1,4 +1,4 @@
-//! Everything that can happen to a member: past participles, plain data.
+//! The inputs of Raft: events reported by the host, as plain data.
 
 use bytes::Bytes;
 
@@ -8,97 +8,96 @@ use super::message::Message;
 use super::snapshot::Snapshot;
 use crate::ids::{Index, MemberId, Term, Ticket};
 
-/// One thing that happened.
+/// An event for Raft to process.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub enum Input {
-    /// A timer that was armed ran out.
+    /// An armed timer expired.
     Expired(Timer),
-    /// A message arrived. [`Raft::receive`](super::Raft::receive) takes it as well, and tells what its effects alone do not.
+    /// A message arrived. [`Raft::receive`](super::Raft::receive) also accepts messages, and returns results that the
+    /// effects do not convey.
     Received {
-        /// Its sender: the wire's `from`.
+        /// The sender: the `from` field on the wire.
         from: MemberId,
-        /// What it says.
         message: Message,
     },
-    /// The oldest `writes` unfinished writes are on disk, in the order they were issued. At least one.
+    /// The oldest `writes` in-flight writes are durable, in the order they were issued.
     Persisted {
-        /// How many.
+        /// At least one.
         writes: u32,
     },
-    /// A client wants this in the log.
+    /// A client proposes an entry.
     Proposed {
-        /// Finds the client if the proposal is refused here.
+        /// Identifies the request if the proposal is refused here.
         ticket: Ticket,
-        /// Who the entry is for: the state machine, or one change of the configuration.
+        /// A state machine command or a configuration change.
         kind: EntryKind,
-        /// What the entry shall say, with the ticket in its own header.
+        /// The entry's payload, with the ticket in its own header.
         payload: Bytes,
-        /// Append it only while leading this very term, and never pass it on.
+        /// If set, append only as the leader of this term, and never forward.
         only_in: Option<Term>,
     },
-    /// A client wants an index to read at. A repeated question needs a new ticket.
+    /// A client requests a read index. A retry needs a new ticket.
     ReadAsked {
-        /// Finds the client.
+        /// Identifies the request.
         ticket: Ticket,
     },
-    /// The state machine has carried out the membership change at a place; said before the `Applied` that covers it.
+    /// The state machine has applied a membership change. Must precede the `Applied` that covers it.
     ConfigurationChanged {
-        /// Where the entry stands.
+        /// The entry's index.
         index: Index,
-        /// What it came to, or `None` if it had no effect on who the members are.
+        /// The resulting change, or `None` if the set of members is unaffected.
         change: Option<Change>,
     },
-    /// An operator wants this member to lead.
+    /// An operator requests a leadership transfer.
     TransferAsked {
-        /// The member.
+        /// The transferee.
         to: MemberId,
     },
-    /// The answer to `MakeSnapshot`: the store is frozen at a place that is durable there.
+    /// The response to `MakeSnapshot`: the store was snapshotted at an index that is durable in it.
     SnapshotMade {
-        /// For whom.
+        /// The follower that needs it.
         to: MemberId,
-        /// Where it stands, or `None` if it could not be made.
+        /// The snapshot's metadata, or `None` if it could not be created.
         snapshot: Option<Snapshot>,
     },
-    /// A snapshot arrived at its member, or did not.
+    /// A snapshot transfer succeeded or failed.
     SnapshotSent {
-        /// The member.
+        /// The recipient.
         to: MemberId,
-        /// Whether the member has it.
+        /// Whether the recipient has the snapshot.
         is_received: bool,
     },
-    /// The state machine has carried out everything handed to it up to here.
+    /// The state machine has applied everything up to `upto`.
     Applied {
-        /// The newest applied entry.
+        /// The last applied index.
         upto: Index,
     },
-    /// The entries up to here are no longer needed in memory (the store has them). Never reaches beyond what is applied.
+    /// The entries up to `upto` are no longer needed in memory, because the store has them. Capped at the applied
+    /// index.
     Trimmed {
-        /// The newest entry to forget.
+        /// The last index to discard.
         upto: Index,
     },
-    /// Messages to this member were lost on their way out.
+    /// Messages to a member could not be sent.
     Unreachable {
-        /// The member.
         member: MemberId,
     },
 }
 
-/// The timers of a member. Arming one that runs replaces it; one that no longer matters may expire and is ignored.
+/// A member's timers. Arming a running timer resets it. The expiry of a timer that is no longer relevant is ignored.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum Timer {
-    /// Patience with a silent leader, or with an election without a winner.
+    /// The election timeout, for a silent leader or an election without a winner.
     Election,
-    /// The leader's own beat.
+    /// The leader's heartbeat interval.
     Heartbeat,
-    /// At a follower: the leader's lease, during which no other candidate gets an answer. At the leader: has a majority
-    /// been heard since the last time?
+    /// On a follower, the leader's lease, during which vote requests are ignored. On the leader, the interval of the
+    /// quorum check.
     LeaderAlive,
-    /// The leader's patience with the one that it makes room for.
+    /// The timeout of a leadership transfer.
     Transfer,
 }
 
 impl Timer {
-    /// All of them.
     pub const ALL: [Self; 4] = [Self::Election, Self::Heartbeat, Self::LeaderAlive, Self::Transfer];
 }

@@ -1,4 +1,4 @@
-//! Facts that hold between any two steps. Cheap ones always, the rest in builds that verify (`--cfg verify`).
+//! Invariants that hold between steps. Cheap ones are always checked, the rest only with `--cfg verify`.
 
 use super::Raft;
 use super::role::Role;

@@ -1,9 +1,10 @@
-//! The log in memory: entries after a base, without a gap.
+//! The in-memory Raft log: contiguous entries after a base.
 //!
-//! Invariant: indexes follow each other and terms never go back, from the base on. That is why a place is found by
-//! subtraction and a term by bisection. What of it is on disk is not known here; see [`durable`](super::durable).
+//! Invariant: from the base on, indexes are consecutive and terms never decrease. An index is therefore located by
+//! subtraction, and a term by binary search. Durability is tracked in [`durable`](super::durable).
 //!
-//! A host may evict the oldest entries ([`Raft::evict`](super::Raft::evict)). They remain part of the log and keep their
+//! A host may evict the oldest entries ([`Raft::evict`](super::Raft::evict)). They remain part of the log and keep
+//! their
 //! terms, but only the *resident* entries after them can be read.
 
 use alloc::collections::VecDeque;
@@ -29,7 +30,7 @@ pub struct Log {
 }
 
 impl Log {
-    /// The log that consists of this run.
+    /// A log that consists of these entries.
     #[must_use]
     pub fn new(run: ContiguousEntries) -> Self {
         Self::with_evicted(run.after(), EvictedEntries::default(), run)
@@ -95,13 +96,13 @@ impl Log {
         self.base
     }
 
-    /// The place of the newest entry.
+    /// The position of the last entry.
     #[must_use]
     pub fn last(&self) -> LogPosition {
         self.entries.back().map_or_else(|| self.resident_base(), Entry::mark)
     }
 
-    /// The term at a place, if the log still or already has it.
+    /// The term at `index`, if that index is within the log.
     #[must_use]
     pub fn term_at(&self, index: Index) -> Option<Term> {
         if index <= self.base.index {
@@ -110,7 +111,7 @@ impl Log {
         self.entry(index).map(|entry| entry.term).or_else(|| Some(self.evicted.range_from(index)?.term))
     }
 
-    /// The entry at a place, if it is in memory.
+    /// The entry at `index`, if it is in memory.
     #[must_use]
     pub fn entry(&self, index: Index) -> Option<&Entry> {
         match index.0.checked_sub(self.resident_base().index.0 + 1) {
@@ -119,7 +120,8 @@ impl Log {
         }
     }
 
-    /// The entries after `after` and up to `upto`: at most `entries_max`, and as many as fit in `bytes_max` but at least one.
+    /// The entries after `after` and up to `upto`: at most `entries_max`, and as many as fit in `bytes_max` but at
+    /// least one.
     /// They must be resident.
     #[must_use]
     pub fn slice(&self, after: Index, upto: Index, entries_max: usize, bytes_max: u64) -> Vec<Entry> {
@@ -142,7 +144,8 @@ impl Log {
         self.entries.range(start..start + fits).cloned().collect()
     }
 
-    /// The bytes of the entries after `after` and up to `upto`. Evicted entries count only if they were uncommitted when
+    /// The bytes of the entries after `after` and up to `upto`. Evicted entries count only if they were uncommitted
+    /// when
     /// this log evicted them.
     #[must_use]
     pub fn bytes(&self, after: Index, upto: Index) -> u64 {
@@ -155,7 +158,7 @@ impl Log {
         resident + self.evicted_sizes.range(position(after)..position(upto)).copied().map(u64::from).sum::<u64>()
     }
 
-    /// Whether a change of the membership stands after `after`, up to `upto`.
+    /// Whether there is a membership change after `after` and up to `upto`.
     #[must_use]
     pub fn has_change(&self, after: Index, upto: Index) -> bool {
         let (start, end) = (self.offset(after), self.offset(upto));
@@ -163,8 +166,8 @@ impl Log {
             || start < end && self.entries.range(start..end).any(|entry| entry.kind != EntryKind::Normal)
     }
 
-    /// The newest place at or before `index` whose term is at most `term`: where two logs may still agree, seen from one
-    /// of them. Terms never go back, so bisection finds it. `None` if that place is before the base.
+    /// The last position at or before `index` whose term is at most `term`: the last point at which another log may
+    /// match this one. Uses binary search, since terms never decrease. `None` if that position is before the base.
     #[must_use]
     pub fn newest_within(&self, index: Index, term: Term) -> Option<LogPosition> {
         let newest = match self.entries.partition_point(|entry| entry.term <= term) {
@@ -176,7 +179,7 @@ impl Log {
         (found.term <= term).then_some(found)
     }
 
-    /// Puts an entry at the end.
+    /// Appends an entry.
     pub fn push(&mut self, entry: Entry) {
         assert_eq!(entry.index, self.last().index.next());
         assert!(self.last().term <= entry.term);
@@ -184,7 +187,7 @@ impl Log {
         self.entries.push_back(entry);
     }
 
-    /// Forgets everything after `keep`.
+    /// Removes all entries after `keep`.
     pub fn truncate(&mut self, keep: Index) {
         assert!(self.base.index <= keep);
         assert!(keep <= self.last().index);
@@ -195,7 +198,7 @@ impl Log {
         }
     }
 
-    /// Forgets everything up to `upto`, which becomes the base.
+    /// Removes all entries up to `upto`, which becomes the base.
     pub fn trim(&mut self, upto: Index) {
         let term = self.term_at(upto).expect("only what the log has can be trimmed");
         if self.resident_base().index <= upto {
@@ -206,7 +209,7 @@ impl Log {
         self.base = LogPosition::new(upto, term);
     }
 
-    /// Forgets everything: the log begins at `base`, which it did not have.
+    /// Removes all entries and restarts the log at `base`, which it must not have contained.
     pub fn replace(&mut self, base: LogPosition) {
         assert_ne!(self.term_at(base.index), Some(base.term));
         self.remove_resident(..);

@@ -1,7 +1,8 @@
-//! What members say to each other, one variant per kind of etcd's message, with exactly the fields that kind has.
+//! Raft messages: one variant per etcd message type, with only the fields that the type uses.
 //!
-//! Nothing local is in here: a timer that expired or a finished write is an [`Input`](super::Input), so no message needs
-//! a guard against coming from the network. The wire's `from` and `to` are beside the message; the codec lives in `io`.
+//! Local events such as an expired timer or a completed write are an [`Input`](super::Input), so no message needs a
+//! guard against arriving from the network. The wire's `from` and `to` are passed alongside the message. The codec is
+//! in `io`.
 
 use alloc::vec::Vec;
 use core::fmt;
@@ -12,51 +13,51 @@ use super::entry::{Entry, EntryKind, LogPosition};
 use super::snapshot::Snapshot;
 use crate::ids::{Index, MemberId, Term};
 
-/// One message between two members.
+/// A message between two members.
 #[derive(Clone, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum Message {
-    /// A follower hands proposals to its leader. Carries no term.
+    /// A follower forwards proposals to its leader. Carries no term.
     Propose {
-        /// What to append, at least one.
+        /// At least one.
         proposals: Vec<Proposal>,
     },
-    /// A leader's log after a place, and how far it is committed.
+    /// AppendEntries: log entries and the commit index.
     Append {
         /// The leader's term.
         term: Term,
         /// The entry before the first of `entries`.
         previous: LogPosition,
-        /// What follows it.
+        /// The entries that follow it.
         entries: Vec<Entry>,
-        /// The leader's commit index; may lie beyond `entries`.
+        /// The leader's commit index, which may be beyond `entries`.
         commit: Index,
     },
-    /// The log up to `index` agrees with the leader's and is on disk. Bare (index zero) it only tells a newer term.
+    /// The log matches the leader's up to `index` and is durable. With index zero, it only announces a newer term.
     AppendAccepted {
         /// The sender's term.
         term: Term,
-        /// The newest entry that agrees.
+        /// The last matching index.
         index: Index,
     },
-    /// The entry before an append is missing or different.
+    /// The entry before an append is missing or has a different term.
     AppendRejected {
         /// The sender's term.
         term: Term,
-        /// The place before the refused entries, copied.
+        /// The index before the rejected entries, echoed from the append.
         index: Index,
-        /// The newest place where the sender's log may agree, and the term it has there.
+        /// The last index at which the sender's log may match, and its term there.
         hint: LogPosition,
     },
-    /// A candidate asks for a vote.
+    /// A candidate requests a vote.
     VoteRequest {
         /// The candidate's new term.
         term: Term,
-        /// Its newest entry.
+        /// The candidate's last log position.
         last: LogPosition,
-        /// Why it stands.
+        /// The reason for the campaign.
         cause: Cause,
     },
-    /// The vote is given, and on disk.
+    /// The vote is granted and durable.
     VoteGranted {
         /// The term voted in.
         term: Term,
@@ -66,97 +67,95 @@ pub enum Message {
         /// The sender's term.
         term: Term,
     },
-    /// Would you vote for me in this coming term?
+    /// Asks whether the recipient would grant a vote in the next term.
     PreVoteRequest {
-        /// The term that would be, one above the sender's.
+        /// The proposed term, one above the sender's.
         term: Term,
-        /// Its newest entry.
+        /// The sender's last log position.
         last: LogPosition,
     },
-    /// It would. Promises nothing.
+    /// The sender would grant a vote. Not binding.
     PreVoteGranted {
-        /// The term asked about.
+        /// The requested term.
         term: Term,
     },
-    /// It would not.
+    /// The sender would not grant a vote.
     PreVoteRefused {
         /// The sender's term.
         term: Term,
     },
-    /// The leader is alive.
+    /// The leader's heartbeat.
     Heartbeat {
         /// The leader's term.
         term: Term,
-        /// The leader's commit index, but no more than what the receiver has matched.
+        /// The leader's commit index, capped at the recipient's match index.
         commit: Index,
         /// A read token (8 bytes, little endian), or empty.
         context: Bytes,
     },
-    /// The leader was heard.
+    /// The response to a heartbeat.
     HeartbeatAnswered {
         /// The sender's term.
         term: Term,
-        /// The heartbeat's context, copied whatever it is.
+        /// The heartbeat's context, echoed unchanged.
         context: Bytes,
     },
-    /// The log's beginning as a store; its bytes travel beside the message.
+    /// InstallSnapshot. The snapshot data is transferred alongside the message.
     Snapshot {
         /// The leader's term.
         term: Term,
-        /// Where it stands.
+        /// The snapshot's metadata.
         snapshot: Snapshot,
     },
-    /// The sender wants to lead. Carries no term.
+    /// The sender requests leadership. Carries no term.
     TransferLeader,
-    /// Campaign at once: your leader makes room for you (Raft thesis, section 3.10).
+    /// Tells the transferee to campaign immediately (Raft thesis, section 3.10).
     TimeoutNow {
         /// The leader's term.
         term: Term,
     },
-    /// A follower asks its leader for an index to read at. Carries no term.
+    /// A follower requests a read index from its leader. Carries no term.
     ReadIndex {
-        /// Who gets the answer: the wire's `from`, kept when the request is passed on.
+        /// The recipient of the response: the wire's `from`, preserved when the request is forwarded.
         origin: MemberId,
-        /// What the answer repeats.
+        /// Echoed in the response.
         token: Bytes,
     },
     /// A read at `index` or later is linearizable.
     ReadIndexAnswered {
         /// The leader's term.
         term: Term,
-        /// The index.
+        /// The read index.
         index: Index,
         /// The request's token.
         token: Bytes,
     },
 }
 
-/// A proposed entry before a leader gave it a place.
+/// A proposed entry that has no index yet.
 #[derive(Clone, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct Proposal {
-    /// Who it is for.
     pub kind: EntryKind,
-    /// What it says.
     pub payload: Bytes,
 }
 
-/// Why a candidate stands.
+/// The reason for a campaign.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum Cause {
-    /// It heard no leader.
+    /// The election timeout expired.
     #[default]
     Timeout,
-    /// Its leader asked it to; such a request passes the leader's lease.
+    /// The leader is transferring leadership. Such a vote request bypasses the leader's lease.
     Transfer,
 }
 
 impl Proposal {
-    /// What a leader appends first, and in place of what it cannot take.
+    /// The no-op that a leader appends at the start of its term, and in place of a proposal that it cannot accept.
     pub const EMPTY: Self = Self { kind: EntryKind::Normal, payload: Bytes::new() };
 }
 
 impl Message {
-    /// The term it speaks for, or `None` for the kinds that carry none.
+    /// The message's term, or `None` for the types that carry none.
     #[must_use]
     pub const fn term(&self) -> Option<Term> {
         match self {
@@ -178,7 +177,7 @@ impl Message {
         }
     }
 
-    /// Whether it answers another message: answers are taken from members only, requests from anyone.
+    /// Whether this is a response. Responses are accepted only from members, and requests from any sender.
     #[must_use]
     pub const fn is_answer(&self) -> bool {
         match self {
@@ -249,7 +248,7 @@ impl fmt::Display for Message {
     }
 }
 
-/// Entries in brackets.
+/// Formats entries as a bracketed list.
 struct List<'a>(&'a [Entry]);
 
 impl fmt::Display for List<'_> {
@@ -262,7 +261,7 @@ impl fmt::Display for List<'_> {
     }
 }
 
-/// Opaque bytes in hexadecimal, or nothing if there are none.
+/// Formats opaque bytes in hexadecimal, or nothing if they are empty.
 struct Token<'a>(&'a Bytes);
 
 impl fmt::Display for Token<'_> {

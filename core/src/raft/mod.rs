@@ -1,25 +1,41 @@
-//! Agreement on a log: Raft, as etcd speaks it, as a value.
+//! A sans-I/O Raft implementation that is compatible with etcd's protocol.
 //!
-//! [`Raft::step`] is the only door. An [`Input`] says what happened, [`Effect`]s say what to do; a step cannot fail, and
-//! what it refuses or ignores is an effect with a reason. For a message there is [`Raft::receive`], the same step, which also
-//! returns what a shell must not overlook: that the member has to end, or that a store is needed. There is no clock (a timer is an effect that comes back as an
-//! input), no dice (the shell draws within a [`Delay`]) and no disk (a write is an effect that comes back as a count).
-//! Equal members given equal inputs stay equal, which is what the model checker lives on.
+//! [`Raft::step`] is the entry point. An [`Input`] says what happened, and [`Effect`]s say what to do. A step cannot
+//! fail: a refused or ignored input produces an effect with the reason. For messages, [`Raft::receive`] runs the same
+//! step and also returns what the host must act on: that the member has to stop, or that snapshot data is needed.
 //!
-//! A member that learns that it lost acknowledged entries ([`LogLost`]) halts for good, whichever entry point delivered
-//! the message: it sends, writes and applies nothing more. See [`Raft::log_lost`].
+//! There is no clock (a timer is an effect that comes back as an input), no RNG (the host picks a timeout within a
+//! [`Delay`]) and no disk (a write is an effect that is acknowledged by count). Equal members given equal inputs stay
+//! equal, which the model checker relies on.
 //!
-//! What the shell must do: carry out `Append` effects in order, and say `Persisted` with their number once those that
-//! need a sync are synced; start timers anew when they are armed; hand `Apply` batches to the state machine and say
-//! `Applied`. Messages may be lost, doubled and reordered, and [`gather`]ed.
+//! A member that learns that it lost acknowledged entries ([`LogLost`]) halts permanently, whichever entry point
+//! delivered the message: it sends, writes and applies nothing more. See [`Raft::log_lost`].
 //!
-//! What the engine promises: an effect that exists is already allowed. Votes and acknowledgements wait inside for the
-//! writes before them; a leader's appends do not wait for its own disk, but its own copy counts only once it is there;
-//! entries reach the state machine when they are committed and on the local disk.
+//! The host must:
+//! - execute `Append` effects in order, and report their number with `Persisted` once those that need a sync are
+//!   synced;
+//! - reset a timer whenever it is armed;
+//! - pass `Apply` batches to the state machine and report `Applied`.
 //!
-//! Reading order: [`entry`], [`message`], [`input`], [`effect`] (the words); [`role`], `elect` and [`transfer`] (who leads);
-//! `replicate` and [`progress`] (the leader's side), `follow` (the other side), [`snapshot`] and [`coalesce()`] (both); [`log`], [`evicted`], `reload` and [`durable`] (what is kept);
-//! `commit` and [`quorum`] (when it counts); [`configuration`] and `conf_change` (who counts); [`read`], `forward` and [`held`] (clients of any member); `invariants` (what always holds).
+//! Messages may be lost, duplicated, reordered and coalesced ([`coalesce()`]).
+//!
+//! The engine guarantees that:
+//! - an effect is safe to execute as soon as it is emitted;
+//! - votes and acknowledgements are deferred internally until the preceding writes are durable;
+//! - a leader sends appends without waiting for its own disk, but counts its own replica only once it is durable;
+//! - entries reach the state machine only when they are committed and locally durable.
+//!
+//! Suggested reading order:
+//! - [`entry`], [`message`], [`input`], [`effect`]: the data types
+//! - [`role`], `elect`, [`transfer`]: leadership
+//! - `replicate`, [`progress`]: replication on the leader
+//! - `follow`: replication on the follower
+//! - [`snapshot`], [`coalesce()`]: used on both sides
+//! - [`log`], [`evicted`], `reload`, [`durable`]: storage
+//! - `commit`, [`quorum`]: commitment
+//! - [`configuration`], `conf_change`: membership
+//! - [`read`], `forward`, [`held`]: client requests on any member
+//! - `invariants`: assertions checked between steps
 
 mod coalesce;
 mod commit;
@@ -63,7 +79,7 @@ pub use message::{Cause, Message, Proposal};
 pub use restored::{Malformed, Restored};
 pub use snapshot::Snapshot;
 
-// Names of earlier releases, which go on working.
+// Aliases for names from earlier releases.
 #[doc(hidden)]
 pub use self::coalesce::coalesce as gather;
 #[doc(hidden)]
@@ -78,7 +94,7 @@ use log::Log;
 use replicate::SendWhen;
 use role::{Follower, Role};
 
-/// One member's part in the agreement.
+/// The Raft state of one member.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct Raft {
     config: Config,
@@ -87,17 +103,17 @@ pub struct Raft {
     log: Log,
     durable: DurableState,
     role: Role,
-    /// The newest entry that the state machine has carried out.
+    /// The last index that the state machine has applied.
     applied: Index,
-    /// The newest entry that was handed to it, by itself or within a snapshot.
+    /// The last index handed to the state machine, as an entry or as part of a snapshot.
     applying: Index,
-    /// The snapshot that took the log's place and waits for its turn to take the store's.
+    /// A snapshot that has replaced the log but is not yet installed in the store.
     arrived: Option<Snapshot>,
     /// Once set, the member is halted and no input changes its state.
     log_lost: Option<LogLost>,
 }
 
-// A compile error here means the engine stopped being a value.
+// Compile-time check that the engine remains a plain value.
 const _: () = {
     const fn value<T: Clone + Eq + core::hash::Hash + core::fmt::Debug + Send + 'static>() {}
     value::<Raft>();
@@ -107,7 +123,7 @@ const _: () = {
 };
 
 impl Raft {
-    /// A member that goes on where its disk says it stopped. [`Raft::start`] sets it going.
+    /// Restores a member from its persisted state. Call [`Raft::start`] next.
     pub fn restore(config: Config, restored: Restored) -> Result<Self, Malformed> {
         Self::restore_with_evicted(config, restored, EvictedEntries::default())
     }
@@ -137,7 +153,7 @@ impl Raft {
         })
     }
 
-    /// Arms the first timer and hands over what is known to be committed. A sole voter has nobody to wait for.
+    /// Arms the election timer and emits the entries known to be committed. A sole voter campaigns immediately.
     pub fn start(&mut self, effects: &mut Effects) {
         if let Some(log_lost) = self.log_lost {
             return log_lost.report(effects);
@@ -150,8 +166,8 @@ impl Raft {
         self.settle((self.term(), self.leader()), effects);
     }
 
-    /// Takes a message of another member: the same as [`Raft::step`] with [`Input::Received`], and tells what to do beside the
-    /// effects. A snapshot's bytes are on the disk by then, verified and ready to be swapped in.
+    /// Processes a message like [`Raft::step`] with [`Input::Received`], and also returns what to do besides the
+    /// effects. Snapshot data must already be on disk, verified and ready to be swapped in.
     ///
     /// # Errors
     /// This member lost acknowledged entries and has halted. Every later call returns the same error.
@@ -166,7 +182,7 @@ impl Raft {
         received
     }
 
-    /// Takes one thing that happened and says what to do.
+    /// Processes one input and appends the resulting effects.
     ///
     /// After [`Input::Received`], check [`Raft::log_lost`]. A caller that does not is still safe: the member halts.
     pub fn step(&mut self, input: Input, effects: &mut Effects) {
@@ -197,7 +213,8 @@ impl Raft {
         self.settle(before, effects);
     }
 
-    /// Ends a step: writes what changed, releases what may go, tells what is news.
+    /// Ends a step: issues the write, releases deferred messages, reports a leader change and emits the next apply
+    /// batch.
     fn settle(&mut self, before: (Term, Option<MemberId>), effects: &mut Effects) {
         self.durable.settle(&self.log, self.hard_state, effects);
         let (term, leader) = (self.term(), self.leader());
@@ -231,21 +248,21 @@ impl Raft {
     }
 }
 
-/// What may be looked at from outside.
+/// Accessors.
 impl Raft {
-    /// This member.
+    /// This member's ID.
     #[must_use]
     pub const fn id(&self) -> MemberId {
         self.config.id
     }
 
-    /// The present term.
+    /// The current term.
     #[must_use]
     pub const fn term(&self) -> Term {
         self.hard_state.term
     }
 
-    /// The leader of the present term, if known.
+    /// The leader of the current term, if known.
     #[must_use]
     pub const fn leader(&self) -> Option<MemberId> {
         match &self.role {
@@ -255,19 +272,18 @@ impl Raft {
         }
     }
 
-    /// Whether this member leads.
     #[must_use]
     pub const fn is_leader(&self) -> bool {
         matches!(self.role, Role::Leader(_))
     }
 
-    /// What this member is, with the role's own data.
+    /// The current role and its state.
     #[must_use]
     pub const fn role(&self) -> &Role {
         &self.role
     }
 
-    /// Who belongs to the cluster, as far as it is applied here.
+    /// The configuration as of the locally applied changes.
     #[must_use]
     pub const fn configuration(&self) -> &Configuration {
         &self.configuration
@@ -279,43 +295,43 @@ impl Raft {
         self.hard_state
     }
 
-    /// The newest entry known to be committed.
+    /// The commit index.
     #[must_use]
     pub const fn commit(&self) -> Index {
         self.hard_state.commit
     }
 
-    /// The newest entry of the log.
+    /// The position of the last log entry.
     #[must_use]
     pub fn last(&self) -> LogPosition {
         self.log.last()
     }
 
-    /// The newest entry of the present log that is on this member's disk. The store must not get ahead of it.
+    /// The last durable index of the current log. The store must not get ahead of it.
     #[must_use]
     pub const fn persisted(&self) -> Index {
         self.durable.last()
     }
 
-    /// The term and the vote that are on this member's disk.
+    /// The durable term and vote.
     #[must_use]
     pub const fn ballot(&self) -> TermAndVote {
         self.durable.ballot()
     }
 
-    /// The newest entry that the state machine has carried out.
+    /// The last index that the state machine has applied.
     #[must_use]
     pub const fn applied(&self) -> Index {
         self.applied
     }
 
-    /// How many writes are under way.
+    /// The number of in-flight writes.
     #[must_use]
     pub fn writing(&self) -> usize {
         self.durable.writing()
     }
 
-    /// The log in memory.
+    /// The in-memory log.
     #[must_use]
     pub const fn log(&self) -> &Log {
         &self.log

@@ -1,61 +1,61 @@
-//! What the leader knows of one other member, and how much it may send it.
+//! The leader's replication progress and flow control for one follower.
 //!
-//! Invariant: `matched < next`. A member starts as a *probe*: one append at a time, until the place where the logs agree
-//! is found. Then it is a *stream*: appends leave without waiting, up to a window of messages and bytes. Where the entries
-//! it needs are gone, it waits for a *snapshot*.
+//! A follower starts in the *probe* state: one append at a time, until the point where the logs match is found. It then
+//! moves to *stream*: appends are pipelined, up to a window of messages and bytes. If it needs compacted entries, it
+//! waits for a *snapshot*. Invariant: `matched < next`.
 
 use alloc::collections::VecDeque;
 
 use super::config::Limits;
 use crate::ids::Index;
 
-/// One member, as its leader sees it.
+/// A follower's state, as tracked by the leader.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct Progress {
-    /// The newest entry known to be on the member's disk and equal to the leader's.
+    /// The last index known to be durable on the follower and to match the leader's log.
     pub matched: Index,
-    /// The next entry to send.
+    /// The next index to send.
     pub next: Index,
     /// How entries are sent.
     pub flow: ProgressState,
-    /// Heard since the leader last looked for its quorum.
+    /// Whether the follower has responded since the last quorum check.
     pub heard: bool,
-    /// The newest commit index told.
+    /// The highest commit index sent to the follower.
     pub told: Index,
-    /// The newest read token the member has answered.
+    /// The highest read token that the follower has acknowledged.
     pub proved: u64,
 }
 
-/// How entries are sent to a member.
+/// How entries are sent to a follower.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub enum ProgressState {
-    /// The place of agreement is being looked for.
+    /// Searching for the point where the logs match.
     Probe(ProbeState),
-    /// Appends follow each other; these are unanswered.
+    /// Appends are pipelined. Holds the unacknowledged ones.
     Stream(Inflights),
-    /// The entries that the member needs are gone: it gets a snapshot, and no appends until that has arrived.
+    /// The follower needs compacted entries. It gets a snapshot, and no appends until that has arrived.
     Snapshot(SnapshotState),
 }
 
-/// Where a member's snapshot is.
+/// The state of a follower's snapshot.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum SnapshotState {
-    /// It is being made.
+    /// The snapshot is being created.
     Asked,
-    /// It is on its way, and stands at this place.
+    /// The snapshot at this index is in flight.
     Sent(Index),
 }
 
-/// Whether a probing append may leave.
+/// Whether a probe may be sent.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum ProbeState {
-    /// Yes.
+    /// A probe may be sent.
     Ready,
-    /// One is under way; the answer or the next heartbeat's answer releases the next.
+    /// A probe is in flight. Its response, or the next heartbeat response, allows another.
     Waiting,
 }
 
-/// The appends that are under way.
+/// The window of unacknowledged appends.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct Inflights {
     messages: VecDeque<InFlight>,
@@ -69,7 +69,7 @@ struct InFlight {
 }
 
 impl Progress {
-    /// A member of which nothing is known but where the leader's log ends.
+    /// A follower about which nothing is known. Probing starts at the end of the leader's log.
     #[must_use]
     pub const fn new(next: Index) -> Self {
         Self {
@@ -82,13 +82,14 @@ impl Progress {
         }
     }
 
-    /// A member that joins a leader whose log ends at `last`. It counts as heard, so that it may get a snapshot at once.
+    /// A member added while the leader's log ends at `last`. It counts as recently active, so it can get a snapshot at
+    /// once.
     #[must_use]
     pub fn joined(last: Index) -> Self {
         Self { heard: true, ..Self::new(last.max(Index(1))) }
     }
 
-    /// Whether appends must wait for an answer.
+    /// Whether appends must wait for a response.
     #[must_use]
     pub fn is_paused(&self, limits: &Limits) -> bool {
         match &self.flow {
@@ -98,7 +99,7 @@ impl Progress {
         }
     }
 
-    /// Whether more *entries* must wait; a probe may always carry some.
+    /// Whether further *entries* must wait. A probe may always carry entries.
     #[must_use]
     pub fn is_full(&self, limits: &Limits) -> bool {
         match &self.flow {
@@ -108,7 +109,7 @@ impl Progress {
         }
     }
 
-    /// An append left with entries up to `upto` (`next - 1` if it had none) and told this commit index.
+    /// Records an append with entries up to `upto` (`next - 1` if it was empty) and this commit index.
     pub fn on_sent(&mut self, upto: Index, bytes: u64, commit: Index) {
         assert!(self.next.0 <= upto.0 + 1);
         self.told = self.told.max(commit);
@@ -125,8 +126,9 @@ impl Progress {
         }
     }
 
-    /// The member has everything up to `index`, and the log here begins after `base`. Returns whether that is news; an equal
-    /// index ends a probe, too. A snapshot ends whichever way the member came to where the log can go on.
+    /// Records that the follower has everything up to `index`; the leader's log starts after `base`. Returns whether
+    /// the progress changed. An unchanged index still ends a probe. The snapshot state ends once the follower reaches
+    /// `base`, by whatever means.
     pub fn on_accepted(&mut self, index: Index, base: Index) -> bool {
         let news = self.matched < index || (self.matched == index && matches!(self.flow, ProgressState::Probe(_)));
         if !news {
@@ -152,7 +154,8 @@ impl Progress {
         true
     }
 
-    /// The member refused an append after `index`; the logs may agree at `hint`. Returns `false` for an old refusal.
+    /// Records that the follower rejected an append after `index`, and that the logs may match at `hint`. Returns
+    /// `false` for a stale rejection.
     pub fn on_rejected(&mut self, index: Index, hint: Index) -> bool {
         match &self.flow {
             ProgressState::Stream(_) => {
@@ -174,7 +177,7 @@ impl Progress {
         true
     }
 
-    /// The member answered a heartbeat: a probe that waits may be lost, so another may go.
+    /// Records a heartbeat response. An outstanding probe may have been lost, so another one is allowed.
     pub fn on_heartbeat_answered(&mut self) {
         self.heard = true;
         if let ProgressState::Probe(probe) = &mut self.flow {
@@ -182,15 +185,15 @@ impl Progress {
         }
     }
 
-    /// A message to the member is known to be lost.
+    /// Records that a message to the follower was lost.
     pub fn on_unreachable(&mut self) {
         if matches!(self.flow, ProgressState::Stream(_)) {
             self.probe();
         }
     }
 
-    /// The entries that the member needs are gone. Returns whether it gets a snapshot: only if it was heard of late. Else
-    /// there is silence until it is.
+    /// Records that the follower needs compacted entries. Returns whether it gets a snapshot, which requires it to be
+    /// recently active. Otherwise appends pause until it responds.
     pub fn on_entries_gone(&mut self) -> bool {
         self.next = self.matched.next();
         self.flow = if self.heard {
@@ -201,7 +204,7 @@ impl Progress {
         self.heard
     }
 
-    /// The snapshot arrived: the log goes on after it, once the member is heard again.
+    /// The snapshot was delivered. Replication resumes after it once the follower responds.
     pub fn on_snapshot_received(&mut self) {
         let ProgressState::Snapshot(SnapshotState::Sent(index)) = self.flow else {
             unreachable!("a snapshot was sent")
@@ -210,7 +213,7 @@ impl Progress {
         self.flow = ProgressState::Probe(ProbeState::Waiting);
     }
 
-    /// There was no snapshot, or it got lost: another one follows when the member is heard again.
+    /// The snapshot could not be created or delivered. Another one follows once the follower responds.
     pub fn on_snapshot_failed(&mut self) {
         assert!(matches!(self.flow, ProgressState::Snapshot(_)));
         self.next = self.matched.next();
@@ -225,7 +228,7 @@ impl Progress {
 }
 
 impl Inflights {
-    /// Whether another message must wait. An empty window takes a message of any size.
+    /// Whether the next message must wait. An empty window accepts a message of any size.
     #[must_use]
     pub fn is_full(&self, limits: &Limits) -> bool {
         limits.in_flight_messages_max as usize <= self.messages.len() || limits.in_flight_bytes_max <= self.bytes
@@ -245,15 +248,15 @@ impl Inflights {
     }
 }
 
-/// The earlier name of [`ProgressState`].
+/// Deprecated alias of [`ProgressState`].
 #[deprecated = "is called `ProgressState`"]
 pub type Flow = ProgressState;
-/// The earlier name of [`SnapshotState`].
+/// Deprecated alias of [`SnapshotState`].
 #[deprecated = "is called `SnapshotState`"]
 pub type Shipment = SnapshotState;
-/// The earlier name of [`ProbeState`].
+/// Deprecated alias of [`ProbeState`].
 #[deprecated = "is called `ProbeState`"]
 pub type Probe = ProbeState;
-/// The earlier name of [`Inflights`].
+/// Deprecated alias of [`Inflights`].
 #[deprecated = "is called `Inflights`"]
 pub type Window = Inflights;

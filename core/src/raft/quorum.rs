@@ -1,18 +1,18 @@
-//! Majorities: any two of them share a member. Pure functions, with a slow twin in the tests.
+//! Quorum arithmetic and vote counting. The tests compare these pure functions with a reference implementation.
 
 use alloc::collections::BTreeSet;
 
 use crate::ids::MemberId;
 
-/// The least number of members that is more than half.
+/// The quorum size for this number of voters.
 #[must_use]
 pub const fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// The greatest value that a majority of the voters has reached.
+/// The greatest value that a quorum of the voters has reached.
 ///
-/// Voters are few, so comparing each with each beats sorting a copy.
+/// There are few voters, so pairwise comparison is faster than sorting a copy.
 pub fn reached<V: Copy + Default + Ord>(voters: &BTreeSet<MemberId>, value: impl Fn(MemberId) -> V) -> V {
     let quorum = majority(voters.len());
     let mut best = V::default();
@@ -24,35 +24,33 @@ pub fn reached<V: Copy + Default + Ord>(voters: &BTreeSet<MemberId>, value: impl
     best
 }
 
-/// What voters have answered so far. The first answer of each counts.
+/// The votes received so far. Only the first response of each voter counts.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct Votes {
     granted: BTreeSet<MemberId>,
     refused: BTreeSet<MemberId>,
 }
 
-/// How an election stands.
+/// The state of an election.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum VoteResult {
-    /// A majority agreed.
+    /// A quorum granted the vote.
     Won,
-    /// A majority can no longer agree.
+    /// A quorum can no longer be reached.
     Lost,
-    /// Neither yet.
+    /// Undecided.
     Open,
 }
 
-/// One voter's answer.
+/// One voter's response.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum VoteReply {
-    /// Yes.
     Granted,
-    /// No.
     Refused,
 }
 
 impl Votes {
-    /// Notes an answer; `false` if this voter had answered before.
+    /// Records a response. Returns `false` if this voter has already responded.
     pub fn note(&mut self, voter: MemberId, answer: VoteReply) -> bool {
         if self.granted.contains(&voter) || self.refused.contains(&voter) {
             return false;
@@ -63,7 +61,7 @@ impl Votes {
         }
     }
 
-    /// How the election stands among these voters; answers of others do not count.
+    /// The state of the election among `voters`. Responses from other members are ignored.
     #[must_use]
     pub fn verdict(&self, voters: &BTreeSet<MemberId>) -> VoteResult {
         let quorum = majority(voters.len());
@@ -79,9 +77,9 @@ impl Votes {
     }
 }
 
-/// The earlier name of [`VoteReply`].
+/// Deprecated alias of [`VoteReply`].
 #[deprecated = "is called `VoteReply`"]
 pub type Answer = VoteReply;
-/// The earlier name of [`VoteResult`].
+/// Deprecated alias of [`VoteResult`].
 #[deprecated = "is called `VoteResult`"]
 pub type Verdict = VoteResult;

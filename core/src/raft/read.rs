@@ -1,9 +1,11 @@
-//! Reads without the log (Raft thesis, section 6.4): an index such that a state that includes it is not stale.
+//! ReadIndex: linearizable reads that bypass the log (Raft thesis, section 6.4).
 //!
-//! Invariants: no read is answered before an entry of the leader's own term is committed, since only that proves the
-//! commit index to be the newest – not even by a sole voter, whose disk may know an older one. And no read is answered
-//! before a majority has answered a heartbeat that was sent after the read arrived. A token counts the rounds of one
-//! leadership; an answer to it proves all earlier rounds, too (etcd issue 20418).
+//! Invariants:
+//! - No read is served until an entry of the leader's term is committed, because only then is the commit index known to
+//!   be the latest. This includes a sole voter, whose persisted commit index may be stale.
+//! - No read is served until a quorum has acknowledged a heartbeat that was sent after the read arrived.
+//!
+//! A token numbers the rounds of one leadership. Acknowledging it also confirms all earlier rounds (etcd issue 20418).
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -17,32 +19,31 @@ use super::{Raft, quorum};
 use crate::ids::{Index, MemberId, Ticket};
 use crate::mutants::mutated;
 
-/// The reads that wait at a leader.
+/// The ReadIndex requests pending on a leader.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct PendingReads {
-    /// Waiting for a round.
+    /// Requests waiting for the next round.
     gathered: Vec<ReadOrigin>,
-    /// Waiting for their quorum, oldest first.
+    /// Rounds waiting for a quorum, oldest first.
     rounds: VecDeque<Round>,
-    /// How many rounds this leadership has started.
+    /// The number of rounds started in this leadership, which is also the latest token.
     issued: u64,
 }
 
-/// Who reads.
+/// The origin of a ReadIndex request.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub enum ReadOrigin {
     /// A client of this member.
     Own(Ticket),
-    /// Another member for its clients.
+    /// Another member, on behalf of its clients.
     Other {
-        /// The member.
         origin: MemberId,
-        /// What the answer repeats.
+        /// Echoed in the response.
         token: Bytes,
     },
 }
 
-/// Reads that one token proves.
+/// The reads that one token confirms.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 struct Round {
     token: u64,
@@ -51,7 +52,7 @@ struct Round {
 }
 
 impl Raft {
-    /// A client of this member wants an index to read at.
+    /// Handles a ReadIndex request from a local client.
     pub(super) fn on_read_asked(&mut self, ticket: Ticket, effects: &mut Effects) {
         match self.role {
             Role::Leader(_) => self.gather(ReadOrigin::Own(ticket), effects),
@@ -62,7 +63,7 @@ impl Raft {
         }
     }
 
-    /// Takes a read in, as a leader.
+    /// Queues a ReadIndex request on the leader.
     pub(super) fn gather(&mut self, reader: ReadOrigin, effects: &mut Effects) {
         let limit = self.config.limits.reads_open_max as usize;
         let Role::Leader(leader) = &mut self.role else { unreachable!("only a leader answers reads") };
@@ -76,7 +77,7 @@ impl Raft {
         self.start_round(effects);
     }
 
-    /// Starts a round for all that have gathered, unless enough rounds are under way.
+    /// Starts a round for the queued reads, unless the limit on rounds is reached.
     pub(super) fn start_round(&mut self, effects: &mut Effects) {
         if !self.committed_in_term() && !mutated!(self.config, ReadBeforeOwnCommit) {
             return;
@@ -98,7 +99,7 @@ impl Raft {
         self.broadcast_heartbeat(effects);
     }
 
-    /// A member answered a heartbeat that carried a token.
+    /// Handles a heartbeat response that carries a read token.
     pub(super) fn on_proof(&mut self, from: MemberId, context: &Bytes, effects: &mut Effects) {
         let Role::Leader(leader) = &mut self.role else { unreachable!("only a leader asks for proof") };
         let token = <[u8; 8]>::try_from(context.as_ref()).map(u64::from_le_bytes);
@@ -112,7 +113,7 @@ impl Raft {
         self.release_reads(effects);
     }
 
-    /// Answers the reads that a majority has proved, and goes on with those that gathered meanwhile.
+    /// Responds to the reads that a quorum has confirmed, then starts a round for those queued in the meantime.
     pub(super) fn release_reads(&mut self, effects: &mut Effects) {
         let Role::Leader(leader) = &self.role else { unreachable!("only a leader answers reads") };
         let proved = quorum::reached(&self.configuration.voters, |voter| {
@@ -141,7 +142,7 @@ impl Raft {
 }
 
 impl PendingReads {
-    /// What a heartbeat carries: the newest token while a round is open, else nothing.
+    /// The heartbeat context: the latest token while a round is open, otherwise empty.
     #[must_use]
     pub(super) fn context(&self) -> Bytes {
         match self.rounds.back() {
@@ -150,12 +151,12 @@ impl PendingReads {
         }
     }
 
-    /// How many reads wait.
+    /// The number of pending reads.
     fn open(&self) -> usize {
         self.gathered.len() + self.rounds.iter().map(|round| round.readers.len()).sum::<usize>()
     }
 
-    /// The own clients among those who wait.
+    /// The tickets of the pending reads from local clients.
     pub(super) fn into_tickets(self) -> impl Iterator<Item = Ticket> {
         let readers = self.rounds.into_iter().flat_map(|round| round.readers).chain(self.gathered);
         readers.filter_map(|reader| match reader {
@@ -165,9 +166,9 @@ impl PendingReads {
     }
 }
 
-/// The earlier name of [`PendingReads`].
+/// Deprecated alias of [`PendingReads`].
 #[deprecated = "is called `PendingReads`"]
 pub type Reads = PendingReads;
-/// The earlier name of [`ReadOrigin`].
+/// Deprecated alias of [`ReadOrigin`].
 #[deprecated = "is called `ReadOrigin`"]
 pub type Reader = ReadOrigin;

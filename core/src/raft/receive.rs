@@ -1,6 +1,7 @@
-//! The gate for messages: term and sender are looked at before the kind is.
+//! Checks the term and sender of incoming messages, then dispatches them by type.
 //!
-//! Invariant: behind the gate a message speaks for the present term (or carries none, or only asks about a coming one).
+//! Invariant: a dispatched message is for the current term, carries no term, or is a pre-vote message for a future
+//! term.
 
 use super::Raft;
 use super::effect::{Effect, Effects, Ignored, LogLost, Received};
@@ -9,11 +10,11 @@ use super::quorum::VoteReply;
 use super::role::Role;
 use crate::ids::{Index, MemberId, Term};
 
-/// Terms beyond this come from no cluster that ever ran; refusing them keeps the next term countable.
+/// No real cluster reaches this term. Rejecting larger ones keeps increments from overflowing.
 pub(super) const TERM_MAX: Term = Term(u64::MAX / 2);
 
 impl Raft {
-    /// A message arrived.
+    /// Handles an incoming message.
     pub(super) fn on_received(
         &mut self,
         from: MemberId,
@@ -27,7 +28,7 @@ impl Raft {
         }
     }
 
-    /// Joins the message's term if that is newer. Returns whether the message is heard.
+    /// Moves to the message's term if it is newer. Returns whether to process the message.
     fn admit(&mut self, from: MemberId, message: &Message, effects: &mut Effects) -> bool {
         if let Some(why) = self.ignore_sender(from, message) {
             self.ignore(Some(from), why, effects);
@@ -81,7 +82,7 @@ impl Raft {
         Ok(Received::Handled)
     }
 
-    /// An old leader and a hopeful learn the newer term; everyone else of the past is not heard.
+    /// Tells a stale leader or pre-candidate the newer term. Other messages from older terms get no response.
     fn on_older_term(&self, from: MemberId, message: &Message, effects: &mut Effects) {
         let term = self.hard_state.term;
         if message.is_from_leader() {
@@ -106,7 +107,7 @@ impl Raft {
         None
     }
 
-    /// While the leader is alive, nobody can disturb it with a higher term but a candidate it chose itself.
+    /// During the leader's lease, only the leader's own transferee may disrupt it with a higher term.
     fn ignore_candidate(&self, message: &Message) -> bool {
         match message {
             Message::VoteRequest { cause, .. } => *cause == Cause::Timeout && self.in_lease(),
@@ -115,10 +116,10 @@ impl Raft {
         }
     }
 
-    /// Follows the sender of a leader's message, or says why not.
+    /// Accepts the sender as the leader. Otherwise reports why not and returns `false`.
     pub(super) fn follow(&mut self, from: MemberId, effects: &mut Effects) -> bool {
         match &self.role {
-            // Its time is running out.
+            // A removed leader's messages do not reset the election timer.
             Role::Follower(follower) if follower.leader == Some(from) && follower.leader_leaves => true,
             Role::Follower(follower) if follower.leader == Some(from) => {
                 self.renew_patience(effects);

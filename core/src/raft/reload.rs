@@ -45,7 +45,7 @@ impl Raft {
         (range.first <= last).then_some(EntryRange { last, ..range })
     }
 
-    /// The evicted entries that followers with room in their in-flight window need next, by member id.
+    /// The evicted entries that followers with space in their in-flight window need next, by member ID.
     pub fn missing_for_followers(&self) -> impl Iterator<Item = (MemberId, EntryRange)> {
         let members = if let Role::Leader(leader) = &self.role { Some(&leader.members) } else { None };
         members
@@ -55,7 +55,8 @@ impl Raft {
     }
 
     /// Passes evicted entries, read back from disk, to the state machine and the followers that wait for the first of
-    /// them. They are not kept. The call does nothing unless they are consecutive entries of one term of the current log.
+    /// them. They are not kept. The call does nothing unless they are consecutive entries of one term of the current
+    /// log.
     ///
     /// All of them are used, so one apply batch or in-flight window may exceed its limit by their size.
     pub fn reload(&mut self, mut entries: Vec<Entry>, effects: &mut Effects) {

@@ -1,7 +1,7 @@
-//! The leader's side of replication (Raft paper, section 5.3): append, send, hear, back off.
+//! The leader's side of replication (Raft paper, section 5.3).
 //!
-//! Appends leave while the leader's own disk is still writing. An acknowledgement is believed only within the leader's
-//! own log, and whatever is lost is found again by the heartbeat's answer.
+//! Appends are sent while the leader's own write is still in flight. An acknowledgement is trusted only within the
+//! leader's own log. Lost messages are recovered when a heartbeat response arrives.
 
 use alloc::vec::Vec;
 
@@ -19,18 +19,18 @@ use super::{Raft, quorum};
 use crate::ids::{Index, MemberId, Term};
 use crate::mutants::mutated;
 
-/// What is worth an append message.
+/// The condition for sending an append message.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum SendWhen {
-    /// Entries the member has not been sent.
+    /// Only if there are entries that the follower has not been sent.
     NewEntries,
-    /// Also nothing but the commit index.
+    /// Also if there is only a new commit index.
     NewCommit,
-    /// Also through a full window, without entries: are you still with me?
+    /// Also if the window is full, as an empty append that checks the follower's position.
     Always,
 }
 
-/// What a leader must see of the engine to speak.
+/// The state that a leader needs to build messages.
 pub(super) struct LeaderView<'a> {
     pub(super) term: Term,
     pub(super) commit: Index,
@@ -39,14 +39,14 @@ pub(super) struct LeaderView<'a> {
 }
 
 impl Raft {
-    /// The leader and what it must see to speak, or `None` for anyone else.
+    /// The leader state and its view, or `None` if this member is not the leader.
     pub(super) const fn leading(&mut self) -> Option<(&mut Leader, LeaderView<'_>)> {
         let Role::Leader(leader) = &mut self.role else { return None };
         let (term, commit) = (self.hard_state.term, self.hard_state.commit);
         Some((leader, LeaderView { term, commit, log: &self.log, limits: &self.config.limits }))
     }
 
-    /// Puts an entry of the own term at the end of the leader's log.
+    /// Appends an entry of the current term to the leader's log.
     pub(super) fn append_own(&mut self, Proposal { kind, payload }: Proposal) {
         let index = self.log.last().index.next();
         let entry = Entry { term: self.hard_state.term, index, kind, payload };
@@ -58,7 +58,7 @@ impl Raft {
         self.log.push(entry);
     }
 
-    /// Sends everyone what is worth saying.
+    /// Sends an append to each follower that meets the condition.
     pub(super) fn broadcast_append(&mut self, say: SendWhen, effects: &mut Effects) {
         let Some((leader, view)) = self.leading() else { return };
         for (&member, progress) in &mut leader.members {
@@ -66,7 +66,7 @@ impl Raft {
         }
     }
 
-    /// A member has everything up to `index` on its disk.
+    /// Handles a follower's acknowledgement that everything up to `index` is durable.
     pub(super) fn on_append_accepted(&mut self, from: MemberId, index: Index, effects: &mut Effects) {
         let (base, beyond) = (self.log.base().index, self.log.last().index < index);
         let Some(progress) = self.progress(from) else { return self.ignore(Some(from), Ignored::NotLeader, effects) };
@@ -87,7 +87,7 @@ impl Raft {
         self.go_on_with_transfer(from, effects);
     }
 
-    /// A member's log does not have `index` as it should; it may agree with this one at `hint`.
+    /// Handles a rejection: the follower's log does not match at `index`, but may match at `hint`.
     pub(super) fn on_append_rejected(
         &mut self,
         from: MemberId,
@@ -108,7 +108,7 @@ impl Raft {
         }
     }
 
-    /// The leader's beat.
+    /// Handles the heartbeat timer.
     pub(super) fn on_heartbeat_expired(&mut self, effects: &mut Effects) {
         if !self.has_members() {
             return self.ignore(None, Ignored::IdleTimer, effects);
@@ -117,13 +117,13 @@ impl Raft {
         self.broadcast_heartbeat(effects);
     }
 
-    /// Tells everyone that the leader is alive, and asks for proof of it while a read waits for one.
+    /// Sends a heartbeat to all followers, with a read token if a read round is open.
     pub(super) fn broadcast_heartbeat(&mut self, effects: &mut Effects) {
         let uncapped = mutated!(self.config, HeartbeatCommitUncapped);
         let Some((leader, view)) = self.leading() else { return };
         let context = leader.reads.context();
         for (&to, progress) in &mut leader.members {
-            // A receiver raises its commit index without looking at terms, so it must have matched that far.
+            // A follower raises its commit index without checking terms, so it must have matched that far.
             let commit = if uncapped { view.commit } else { view.commit.min(progress.matched) };
             progress.told = progress.told.max(commit);
             let message = Message::Heartbeat { term: view.term, commit, context: context.clone() };
@@ -131,7 +131,7 @@ impl Raft {
         }
     }
 
-    /// A member heard the leader: what it lacks may have been lost, so say it again.
+    /// Handles a heartbeat response. Entries that the follower lacks may have been lost, so an append is sent again.
     pub(super) fn on_heartbeat_answered(&mut self, from: MemberId, context: &Bytes, effects: &mut Effects) {
         let Some((leader, view)) = self.leading() else {
             return self.ignore(Some(from), Ignored::NotLeader, effects);
@@ -146,19 +146,20 @@ impl Raft {
         }
     }
 
-    /// Whether this member leads anybody.
+    /// Whether this member is a leader with at least one follower.
     pub(super) fn has_members(&self) -> bool {
         matches!(&self.role, Role::Leader(leader) if !leader.members.is_empty())
     }
 
-    /// Messages to a member were lost on their way out.
+    /// Handles a report that messages to a member could not be sent.
     pub(super) fn on_unreachable(&mut self, member: MemberId) {
         if let Some(progress) = self.progress(member) {
             progress.on_unreachable();
         }
     }
 
-    /// A leader that cannot hear a majority stops leading: its clients shall look elsewhere (thesis, section 6.2).
+    /// CheckQuorum: a leader that has not heard from a quorum steps down, so that its clients try another member
+    /// (thesis, section 6.2).
     pub(super) fn look_for_quorum(&mut self, effects: &mut Effects) {
         let mut heard = usize::from(self.votes());
         let Role::Leader(leader) = &mut self.role else { unreachable!("only a leader looks for its quorum") };
@@ -175,9 +176,10 @@ impl Raft {
         self.arm_leader_alive(effects);
     }
 
-    /// Whether the oldest write was under way at the last look already. The others can commit without this leader's disk, but
-    /// its clients wait for it, since it applies what it has; so it is better to lead from another disk (thesis, section
-    /// 6.2, where a leader steps down that cannot serve; etcd stays). A sole voter has nobody to make room for.
+    /// Whether the oldest write was already in flight at the previous quorum check. The followers can commit without
+    /// this leader's disk, but its clients are blocked, because it applies only locally durable entries. So it is
+    /// better to transfer leadership (thesis, section 6.2, where a leader that cannot serve steps down; etcd does not).
+    /// A sole voter has no transferee.
     fn is_disk_stuck(&mut self) -> bool {
         let alone = self.is_sole_voter();
         let Role::Leader(leader) = &mut self.role else { unreachable!("only a leader looks at its disk") };
@@ -185,7 +187,7 @@ impl Raft {
         was_waiting && leader.waits_for_disk && !alone
     }
 
-    /// The newest place at or before a member's hint where this log may agree with it.
+    /// The last index at or before a follower's hint at which this log may match the follower's.
     fn agreed(&self, hint: LogPosition) -> Index {
         match self.log.newest_within(hint.index, hint.term) {
             // An old peer may send a hint without a term.
@@ -203,7 +205,7 @@ impl Raft {
     }
 }
 
-/// Sends a member the entries after what it has been sent, if that is worth saying. Returns whether it was.
+/// Sends a follower the entries after those already sent, if the condition is met. Returns whether a message was sent.
 pub(super) fn append_to(
     to: MemberId,
     progress: &mut Progress,
@@ -220,7 +222,7 @@ pub(super) fn append_to(
         effects.push(if progress.on_entries_gone() {
             Effect::MakeSnapshot { to }
         } else {
-            // Nobody is there to take it, for all that is known.
+            // The follower is not recently active, so a snapshot would probably be wasted.
             Effect::Ignored { from: Some(to), why: Ignored::NeedsSnapshot }
         });
         return false;

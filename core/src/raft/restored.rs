@@ -1,6 +1,6 @@
-//! What a member finds on its disk, and why it may refuse to start from it.
+//! Validates the persisted state from which a member starts.
 //!
-//! These bytes came from a file: they are input, so a contradiction in them is a typed error and never a panic.
+//! This state comes from a file, so an inconsistency is a typed error and never a panic.
 
 use alloc::vec::Vec;
 use core::fmt;
@@ -12,54 +12,53 @@ use super::log::Log;
 use super::receive::TERM_MAX;
 use crate::ids::{Index, MemberId};
 
-/// A member's memory of an earlier life, or what bootstrap makes up for the first one.
+/// A member's persisted state, or the initial state created at bootstrap.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct Restored {
-    /// The newest hard state.
+    /// The latest hard state.
     pub hard_state: HardState,
-    /// Where the log begins: the newest snapshot mark.
+    /// The start of the log: the position of the latest snapshot record.
     pub base: LogPosition,
-    /// The members as of `applied`. Empty for one that joins and has heard nothing yet.
+    /// The members as of `applied`. Empty for a joining member that has received nothing yet.
     pub configuration: Configuration,
     /// The entries after `base`.
     pub entries: Vec<Entry>,
-    /// How far the store has carried out the log; `Apply` goes on after it.
+    /// The store's applied index. `Apply` resumes after it.
     pub applied: Index,
 }
 
-/// Why a member cannot start from what its disk says.
+/// Why a member cannot start from its persisted state.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum Malformed {
-    /// The store is older than the beginning of the log: entries in between are gone.
+    /// The store is behind the start of the log, so the entries in between are missing.
     AppliedBeforeBase {
-        /// How far the store is.
+        /// The store's applied index.
         applied: Index,
-        /// Where the log begins.
+        /// The log's base index.
         base: Index,
     },
-    /// The store of the only voter is ahead of its log: new entries would take places that count as applied.
+    /// The sole voter's store is ahead of its log, so new entries would get indexes that count as applied.
     AppliedBeyondLog {
-        /// How far the store is.
+        /// The store's applied index.
         applied: Index,
-        /// Where the log ends.
+        /// The log's last index.
         last: Index,
     },
     /// The commit index lies outside the log.
     CommitOutsideLog {
-        /// The commit index.
         commit: Index,
-        /// Where the log begins.
+        /// The log's base index.
         base: Index,
-        /// Where the log ends.
+        /// The log's last index.
         last: Index,
     },
-    /// The entries are no log.
+    /// The entries are not contiguous.
     Entries(NotContiguous),
-    /// The configuration is nobody's: a member in two roles, or too many.
+    /// The configuration is invalid: it has a member in two roles, or too many members.
     Configuration,
     /// A term or an index is larger than any cluster can have reached.
     OutOfRange,
-    /// Zero is nobody's name.
+    /// A member ID is zero.
     ZeroMember,
 }
 
@@ -97,19 +96,19 @@ impl Restored {
         }
         let mut now = restored.hard_state;
         if now.term < last.term {
-            // A torn tail can keep entries and lose the hard state behind them. Nobody was promised a vote in that term:
-            // a promise waits for the disk.
+            // A torn write can keep entries but lose the hard state that follows them. No vote was sent in that term,
+            // because votes wait for the disk.
             now = HardState { term: last.term, vote: None, commit };
         }
-        // What the store has applied was committed, even where the commit index on disk lags.
+        // Applied entries are committed, even if the persisted commit index lags.
         now.commit = commit.max(applied.min(last.index)).max(settled(&log));
         Ok((now, restored, log))
     }
 }
 
-/// The newest change of the membership behind which there is another one. A leader appends a change only when all earlier
-/// ones are applied, so they are committed, even if the write that said so was torn behind its entries. Not to know that
-/// would let this member campaign two changes late, with a majority that may share nobody with another one.
+/// The index of the second-to-last membership change. A leader appends a change only when all earlier ones are applied,
+/// so this one is committed, even if a torn write lost the commit index that said so. Without this, the member could
+/// campaign two changes behind, with a quorum that is disjoint from another one.
 fn settled(log: &Log) -> Index {
     let mut changes =
         log.evicted().changes().chain(log.entries()).rev().filter(|entry| entry.kind != EntryKind::Normal);

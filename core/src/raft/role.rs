@@ -1,6 +1,7 @@
-//! What a member is at the moment, each role with its own data, and the only place where a role changes.
+//! Raft roles, their state, and all transitions between them.
 //!
-//! Invariant: data of a role cannot outlive it. Whoever waited for the old role is told when it ends.
+//! Invariant: a role's state does not outlive the role. Requests that were pending in the old role are refused when it
+//! ends.
 
 use alloc::collections::{BTreeMap, VecDeque};
 
@@ -15,63 +16,62 @@ use super::transfer::Transfer;
 use super::{Raft, SendWhen};
 use crate::ids::{Index, MemberId, Term, Ticket};
 
-/// What a member is.
+/// A member's Raft role.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub enum Role {
-    /// It follows a leader, or waits for one.
+    /// Follows a leader, or waits for one.
     Follower(Follower),
-    /// It asks whether it could win, at its present term.
+    /// Runs a pre-vote without incrementing its term.
     PreCandidate(Votes),
-    /// It asks for votes. Its own counts once it is on disk.
+    /// Requests votes. Its own vote counts once it is durable.
     Candidate(Votes),
-    /// It leads.
     Leader(Leader),
 }
 
-/// What a follower remembers.
+/// The state of a follower.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct Follower {
-    /// The leader, once it was heard in this term.
+    /// The leader, once it has been heard from in this term.
     pub leader: Option<MemberId>,
-    /// Whether that one was removed since: it leads until it has a transferee.
+    /// Whether that leader has since been removed. It keeps leading until it has a transferee.
     pub leader_leaves: bool,
-    /// Whether the leader counts as alive.
+    /// Whether the leader is considered alive.
     pub lease: LeaderLease,
-    /// The campaign that waits for changes of the membership to be applied.
+    /// A campaign that is deferred until membership changes are applied.
     pub due: Option<Cause>,
-    /// Reads the leader was asked for, oldest first.
+    /// ReadIndex requests forwarded to the leader, oldest first.
     pub asked: VecDeque<Ticket>,
 }
 
-/// Whether a leader was heard within the shortest election time.
+/// Whether the leader was heard from within the minimum election timeout.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, PartialEq)]
 pub enum LeaderLease {
-    /// No: candidates get an answer.
+    /// The lease has expired, so vote requests are processed.
     #[default]
     Over,
-    /// Yes: candidates are ignored.
+    /// The lease is active, so vote requests are ignored.
     Running,
 }
 
-/// What a leader remembers.
+/// The state of a leader.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct Leader {
-    /// Every other member.
+    /// The progress of every other member.
     pub members: BTreeMap<MemberId, Progress>,
-    /// Reads that wait.
+    /// Pending ReadIndex requests.
     pub reads: PendingReads,
-    /// The newest entry that may change the membership and may not be applied. No other change is appended before it is.
+    /// The last index that may hold an unapplied membership change. No other change is appended until it is applied.
     pub pending_change: Index,
-    /// The leadership that is on its way to somebody else.
+    /// The leadership transfer in progress.
     pub transfer: Option<Transfer>,
-    /// Writes were under way at the last look for a quorum, and none has finished since.
+    /// Writes were in flight at the last quorum check, and none has completed since.
     pub waits_for_disk: bool,
-    /// Bytes appended in this leadership and not committed yet.
+    /// Bytes appended in this leadership and not yet committed.
     pub uncommitted_bytes: u64,
 }
 
 impl Role {
-    /// Its name.
+    /// The role's display name.
     #[must_use]
     pub const fn name(&self) -> &'static str {
         match self {
@@ -84,8 +84,9 @@ impl Role {
 }
 
 impl Raft {
-    /// Follows, at `term`, the leader if one is known. Patience that is running goes on until a leader is heard or a vote is given (paper, section 5.2): who asks for
-    /// votes that its old log cannot win, again and again, puts off nobody else.
+    /// Becomes a follower in `term`, of `leader` if it is known. A running election timer is reset only when a leader
+    /// is heard from or a vote is granted (paper, section 5.2), so a member with a stale log that campaigns repeatedly
+    /// does not delay other candidates.
     pub(super) fn become_follower(&mut self, term: Term, leader: Option<MemberId>, effects: &mut Effects) {
         assert!(self.hard_state.term <= term);
         if self.hard_state.term < term {
@@ -107,7 +108,7 @@ impl Raft {
         self.arm_election(effects);
     }
 
-    /// A new term, and the own vote in it.
+    /// Increments the term and votes for itself.
     pub(super) fn become_candidate(&mut self, effects: &mut Effects) {
         self.hard_state.term = self.hard_state.term.next();
         self.hard_state.vote = Some(self.config.id);
@@ -115,14 +116,15 @@ impl Raft {
         self.arm_election(effects);
     }
 
-    /// Leads: an empty entry of the new term goes out at once, since only own entries can be counted (paper, section 5.4.2).
+    /// Becomes the leader. A no-op entry is appended at once, because only entries of the current term can be committed
+    /// by counting replicas (paper, section 5.4.2).
     pub(super) fn become_leader(&mut self, effects: &mut Effects) {
         assert!(matches!(self.role, Role::Candidate(_)));
         assert_eq!(self.hard_state.vote, Some(self.config.id));
         let last = self.log.last().index;
         let members: BTreeMap<_, _> = self.others().map(|member| (member, Progress::new(last.next()))).collect();
         let alone = members.is_empty();
-        // Any entry of the log that is not applied yet may be a change.
+        // Any unapplied entry may be a membership change.
         self.take_role(Role::Leader(Leader { members, pending_change: last, ..Leader::default() }), effects);
         if !alone {
             self.arm_leader(effects);
@@ -131,13 +133,13 @@ impl Raft {
         self.broadcast_append(SendWhen::NewEntries, effects);
     }
 
-    /// Starts the timers of a leader that has members.
+    /// Starts the timers of a leader that has followers.
     pub(super) fn arm_leader(&self, effects: &mut Effects) {
         effects.push(Effect::Arm { timer: Timer::Heartbeat, within: self.config.heartbeat });
         self.arm_leader_alive(effects);
     }
 
-    /// There is no need for a campaign for a while, unless somebody asked for it.
+    /// Resets the election timer and cancels a deferred campaign, unless a leadership transfer requested it.
     pub(super) fn renew_patience(&mut self, effects: &mut Effects) {
         if let Role::Follower(follower) = &mut self.role {
             follower.due = follower.due.filter(|cause| *cause == Cause::Transfer);
@@ -145,7 +147,7 @@ impl Raft {
         self.arm_election(effects);
     }
 
-    /// A leader was heard: it is alive for at least the shortest election time.
+    /// Renews the leader's lease for the minimum election timeout.
     pub(super) fn renew_lease(&mut self, effects: &mut Effects) {
         let Role::Follower(follower) = &mut self.role else { unreachable!("only a follower gives a lease") };
         assert!(follower.leader.is_some());
@@ -171,6 +173,6 @@ impl Raft {
     }
 }
 
-/// The earlier name of [`LeaderLease`].
+/// Deprecated alias of [`LeaderLease`].
 #[deprecated = "is called `LeaderLease`"]
 pub type Lease = LeaderLease;

@@ -1,9 +1,12 @@
-//! The log's beginning in another form: a store for a member that needs entries which are gone (Raft paper, section 7).
+//! Snapshots for followers that need compacted entries (Raft paper, section 7).
 //!
-//! Raft knows where a snapshot stands and who the members were there. The store's bytes travel and are kept beside it.
-//! Invariants: a snapshot replaces only a log that does not have its mark, so nothing that was acknowledged is lost. It is
-//! acknowledged when the log's write of it is durable; the store changes places after that, and not while a batch is out.
-//! Until it did, this member campaigns for nothing and applies nothing.
+//! Raft knows only a snapshot's position and configuration. The host transfers and stores the data.
+//!
+//! Invariants:
+//! - A snapshot replaces only a log that does not contain its position, so no acknowledged entry is lost.
+//! - It is acknowledged once its WAL record is durable. The store is replaced after that, and never during an apply
+//!   batch.
+//! - Until the store is replaced, the member neither campaigns nor applies entries.
 
 use core::fmt;
 
@@ -16,18 +19,18 @@ use super::{Raft, Term};
 use crate::ids::MemberId;
 use crate::mutants::mutated;
 
-/// What a store at some place of the log means to Raft.
+/// The metadata of a snapshot.
 #[derive(Clone, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct Snapshot {
-    /// The newest entry that the store includes.
+    /// The position of the last entry that the snapshot includes.
     pub mark: LogPosition,
     /// The members as of that entry.
     pub configuration: Configuration,
 }
 
-/// The leader's side: a snapshot is made, then sent, and its outcome is told.
+/// The leader's side: a snapshot is created and sent, and the outcome is reported.
 impl Raft {
-    /// The store was frozen for a member, or could not be.
+    /// Handles the result of creating a snapshot for a follower.
     pub(super) fn on_snapshot_made(&mut self, to: MemberId, snapshot: Option<Snapshot>, effects: &mut Effects) {
         let (term, commit) = (self.hard_state.term, self.hard_state.commit);
         let Some(progress) =
@@ -42,7 +45,7 @@ impl Raft {
                 effects.push(Effect::Send { to, message: Message::Snapshot { term, snapshot } });
             }
             Some(_) => {
-                // The member would not take it: the store has not come to the change that added the member.
+                // The follower would reject it: the store has not yet reached the change that added the follower.
                 progress.on_snapshot_failed();
                 self.ignore(Some(to), Ignored::NotInSnapshot, effects);
             }
@@ -50,21 +53,21 @@ impl Raft {
         }
     }
 
-    /// A snapshot arrived, or got lost.
+    /// Handles the result of a snapshot transfer.
     pub(super) fn on_snapshot_sent(&mut self, to: MemberId, is_received: bool, effects: &mut Effects) {
         match self.progress(to) {
             Some(progress) if matches!(progress.flow, ProgressState::Snapshot(SnapshotState::Sent(_))) => {
                 if is_received { progress.on_snapshot_received() } else { progress.on_snapshot_failed() }
             }
-            // The member has acknowledged it already, or this leadership is over.
+            // The follower has already acknowledged it, or this member is no longer the leader.
             Some(_) | None => self.ignore(Some(to), Ignored::StaleReport, effects),
         }
     }
 }
 
-/// The other side: a snapshot takes the log's place, then the store's.
+/// The follower's side: a snapshot replaces the log, then the store.
 impl Raft {
-    /// A leader of this term sent a snapshot.
+    /// Handles a snapshot from the leader of the current term.
     pub(super) fn on_snapshot(&mut self, from: MemberId, snapshot: Snapshot, effects: &mut Effects) -> Received {
         if !snapshot.is_sound(self.hard_state.term) {
             self.ignore(Some(from), Ignored::Malformed, effects);
@@ -97,7 +100,7 @@ impl Raft {
         received
     }
 
-    /// Why a snapshot changes nothing here but, perhaps, the commit index.
+    /// The reason to ignore a snapshot, if any. An ignored snapshot may still raise the commit index.
     fn ignore_snapshot(&self, snapshot: &Snapshot) -> Option<Ignored> {
         let LogPosition { term, index } = snapshot.mark;
         if index <= self.hard_state.commit {
@@ -123,7 +126,8 @@ impl Raft {
         }
     }
 
-    /// Gives the snapshot that arrived to the state machine, if its write is durable. Returns whether one waits.
+    /// Hands the pending snapshot to the state machine if its WAL record is durable. Returns whether there was a
+    /// pending snapshot.
     pub(super) fn hand_over_snapshot(&mut self, effects: &mut Effects) -> bool {
         assert_eq!(self.applied, self.applying, "the state machine is idle");
         let durable = self.durable.last();
@@ -135,7 +139,7 @@ impl Raft {
         true
     }
 
-    /// Whether the store is still to be brought up to the beginning of the log.
+    /// Whether the store is still behind the start of the log.
     pub(super) fn is_installing(&self) -> bool {
         self.applied < self.log.base().index
     }

@@ -1,10 +1,11 @@
-//! Leadership that moves on request (Raft thesis, section 3.10): the transferee is brought up to date and then campaigns at once.
+//! Leadership transfer (Raft thesis, section 3.10): the leader brings the transferee up to date, which then campaigns
+//! at once.
 //!
-//! A request that comes to nothing harms nobody: proposals wait for at most an election timeout. The transferee's campaign is one
-//! like any other, so no promise rests on this.
+//! A failed transfer is harmless: it blocks proposals for at most an election timeout. The transferee's campaign is an
+//! ordinary election, so safety does not depend on this module.
 //!
-//! A leader that was removed leads on until one of the voters has its whole log, tells that one to campaign, and steps down
-//! (thesis, section 4.2.2): the others are told by it and need not notice that it is silent.
+//! A removed leader keeps leading until a voter has its whole log, tells that voter to campaign, and steps down
+//! (thesis, section 4.2.2). The other members therefore need not wait for an election timeout.
 
 use core::cmp::Reverse;
 
@@ -18,17 +19,17 @@ use super::{Raft, replicate::LeaderView};
 use crate::ids::MemberId;
 use crate::mutants::mutated;
 
-/// A leadership that is on its way to somebody else.
+/// A leadership transfer in progress.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub struct Transfer {
     /// The transferee.
     pub to: MemberId,
-    /// Whether the transferee was told to campaign. It is told once.
+    /// Whether `TimeoutNow` was sent to the transferee. It is sent only once.
     pub is_told: bool,
 }
 
 impl Raft {
-    /// An operator, or the member itself, wants `to` to lead.
+    /// Handles a request from an operator, or from `to` itself, to transfer leadership to `to`.
     pub(super) fn on_transfer_asked(&mut self, to: MemberId, effects: &mut Effects) {
         if let Some(why) = self.ignore_transfer(to) {
             return self.ignore(Some(to), why, effects);
@@ -52,17 +53,17 @@ impl Raft {
             return Some(Ignored::NotVoter);
         }
         if to == own {
-            // Whoever asks for the present leader wants no other one.
+            // A request to transfer to the current leader cancels any transfer in progress.
             leader.transfer = None;
             return Some(Ignored::LeadsAlready);
         }
         leader.transfer.is_some_and(|transfer| transfer.to == to).then_some(Ignored::Transferring)
     }
 
-    /// Tells the transferee to campaign once it has the whole log: only then can it win.
+    /// Tells the transferee to campaign once it has the whole log, because only then can it win.
     pub(super) fn go_on_with_transfer(&mut self, member: MemberId, effects: &mut Effects) {
         let hasty = mutated!(self.config, TransferWhileBehind);
-        // One that has to go makes room for whoever is ready first.
+        // A removed leader transfers to whichever voter is ready first.
         let is_leaving = !self.votes();
         let may_lead = is_leaving && self.configuration.voters.contains(&member);
         let Some((Leader { members, transfer, .. }, LeaderView { log, term, .. })) = self.leading() else { return };
@@ -79,7 +80,7 @@ impl Raft {
         }
     }
 
-    /// This leader votes no more, as it was removed. It appends nothing new, and leads until a transferee is ready.
+    /// Handles this leader's own removal. It appends nothing new, and leads until a transferee is ready.
     pub(super) fn leave(&mut self, effects: &mut Effects) {
         let Some(to) = self.transferee() else { return self.become_follower(self.hard_state.term, None, effects) };
         let Role::Leader(leader) = &mut self.role else { unreachable!("only a leader leaves") };
@@ -89,7 +90,7 @@ impl Raft {
         self.go_on_with_transfer(to, effects);
     }
 
-    /// The transferee had its time.
+    /// Handles the transfer timeout.
     pub(super) fn on_transfer_expired(&mut self, effects: &mut Effects) {
         if !self.votes() && matches!(self.role, Role::Leader(_)) {
             return self.retire(effects);
@@ -104,8 +105,9 @@ impl Raft {
         }
     }
 
-    /// The leader makes room for this member. That may be the last word of one that was removed, so what counts is whom this
-    /// member has followed in this term; where it has forgotten that, nobody but a member may disturb the others.
+    /// Handles `TimeoutNow`. It may be the last message of a removed leader, so the sender is checked against the
+    /// leader that this member followed in this term. If no leader is known, only a current member may trigger an
+    /// election.
     pub(super) fn on_timeout_now(&mut self, from: MemberId, effects: &mut Effects) {
         let Role::Follower(follower) = &self.role else {
             return self.ignore(Some(from), Ignored::NotFollower, effects);
@@ -124,8 +126,8 @@ impl Raft {
         self.stand(Cause::Transfer, effects);
     }
 
-    /// Ends a leadership that is of no use any more. The most complete of the other voters is told to campaign, so that
-    /// nobody's patience has to end first.
+    /// Steps down, and tells the most up-to-date voter to campaign so that the cluster need not wait for an election
+    /// timeout.
     pub(super) fn retire(&mut self, effects: &mut Effects) {
         let term = self.hard_state.term;
         if let Some(to) = self.transferee() {
@@ -134,7 +136,7 @@ impl Raft {
         self.become_follower(term, None, effects);
     }
 
-    /// The most complete of the other voters.
+    /// The other voter with the most up-to-date log.
     fn transferee(&self) -> Option<MemberId> {
         let Role::Leader(leader) = &self.role else { unreachable!("only a leader has heirs") };
         let known = leader.members.iter().filter(|(member, _)| self.configuration.voters.contains(member));

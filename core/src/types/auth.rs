@@ -1,4 +1,4 @@
-//! Users and roles as they are stored, and what changes them.
+//! Stored users and roles, and the writes that change them.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -7,58 +7,51 @@ use bytes::Bytes;
 
 use super::command::Permission;
 
-/// A user.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct User {
-    /// Their name.
     pub name: String,
-    /// The password's hash (bcrypt); empty for a user who has none.
+    /// The bcrypt hash of the password. Empty for a user without one.
     pub password: Bytes,
-    /// Their roles.
+    /// Role names, sorted.
     pub roles: Vec<String>,
-    /// `Some(true)`: there is no password; `None`: a user from before there was this option.
+    /// `Some(true)` if the user has no password. `None` for a user that predates this option.
     pub no_password: Option<bool>,
 }
 
 impl User {
-    /// Whether they have this role.
     #[must_use]
     pub fn has(&self, role: &str) -> bool {
         self.roles.iter().any(|own| own == role)
     }
 }
 
-/// A role.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct Role {
-    /// Its name.
     pub name: String,
-    /// What it allows.
     pub permissions: Vec<Permission>,
 }
 
-/// One change of the store.
+/// One change to the auth store.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub enum AuthWrite {
-    /// Authentication is on, or off.
+    /// Enables or disables authentication.
     Enabled(bool),
-    /// The store has this revision.
+    /// Sets the auth revision.
     Revision(u64),
-    /// A user is new, or has changed.
+    /// Creates or updates a user.
     User(User),
-    /// A user is gone.
+    /// Deletes a user.
     UserRemoved(String),
-    /// A role is new, or has changed.
+    /// Creates or updates a role.
     Role(Role),
-    /// A role is gone.
+    /// Deletes a role.
     RoleRemoved(String),
-    /// Members know a user by a new token, which none of them stores.
+    /// Issues a token to a user. Every member learns it, but none persists it.
     TokenGiven {
-        /// Whose it is.
         user: String,
-        /// How it begins. Its place in the log completes it.
+        /// The token's prefix. The entry's log index completes it.
         prefix: String,
     },
-    /// The tokens that this user has are void.
+    /// Invalidates all of this user's tokens.
     TokensVoid(String),
 }

@@ -1,9 +1,9 @@
-//! What the replicated log carries, as one closed enum.
+//! The commands that the Raft log carries.
 //!
-//! `Command` has every variant of etcd's internal Raft request, so that a committed entry is either understood or stops
-//! the member: nothing committed is ever skipped. The bytes are etcd's and are coded outside the engine. Invariant: a
-//! value here says all that the bytes said, so that every member decides alike; numbers of open enums that this version
-//! does not know are kept ([`CompareResult::Unknown`] counts as true, for one).
+//! `Command` has every variant of etcd's internal Raft request, so a committed entry is either understood or stops the
+//! member; it is never skipped. The encoding is etcd's and is handled outside this crate. Invariant: decoding loses no
+//! information, so that every member decides alike. In particular, unknown values of open enums are preserved (for
+//! example, [`CompareResult::Unknown`] evaluates to true).
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -29,12 +29,12 @@ macro_rules! open_enum {
             #[default]
             $zero,
             $($(#[$variant_meta])* $variant,)*
-            /// A number that this version does not know.
+            /// A value that this version does not know.
             Unknown(i32),
         }
 
         impl $name {
-            /// The value of a number on the wire.
+            /// Converts from the wire number.
             #[must_use]
             pub const fn from_number(number: i32) -> Self {
                 match number {
@@ -44,7 +44,7 @@ macro_rules! open_enum {
                 }
             }
 
-            /// The number on the wire.
+            /// The wire number.
             #[must_use]
             pub const fn number(self) -> i32 {
                 match self {
@@ -58,23 +58,21 @@ macro_rules! open_enum {
 }
 use open_enum;
 
-/// Who asked, and under which ticket.
+/// The ID and the user of a request.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct Header {
-    /// Finds the caller when the entry comes back committed.
+    /// Identifies the caller when the entry is committed.
     pub id: Ticket,
-    /// The authenticated user; empty when authentication is off.
+    /// The authenticated user. Empty if authentication is disabled.
     pub username: String,
-    /// The revision of the auth store under which the user was checked.
+    /// The auth revision at which the user was authenticated.
     pub auth_revision: u64,
 }
 
 /// One committed entry's request: the header and the command.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct Request {
-    /// Who asked.
     pub header: Header,
-    /// What for.
     pub command: Command,
 }
 
@@ -84,10 +82,10 @@ impl From<Command> for Request {
     }
 }
 
-/// Everything that etcd 3.7 puts into the log, membership changes apart ([`crate::membership::ConfChange`]).
+/// Every command that etcd 3.7 logs, except membership changes ([`crate::membership::ConfChange`]).
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub enum Command {
-    /// Read a range at this place in the log.
+    /// Read a range at this position in the Raft log.
     Range(RangeRequest),
     /// Write one key.
     Put(PutRequest),
@@ -95,32 +93,32 @@ pub enum Command {
     DeleteRange(DeleteRangeRequest),
     /// Compare, then run one of two lists of operations.
     Txn(TxnRequest),
-    /// Forget history before a revision.
+    /// Discard history before a revision.
     Compaction(CompactionRequest),
     /// Create a lease.
     LeaseGrant(LeaseGrantRequest),
-    /// End a lease and delete its keys.
+    /// Revoke a lease and delete its keys.
     LeaseRevoke(LeaseRevokeRequest),
-    /// Remember how long leases have left.
+    /// Persist the remaining TTLs of leases.
     LeaseCheckpoint(LeaseCheckpointRequest),
-    /// List, raise or lower an alarm.
+    /// List, activate or deactivate alarms.
     Alarm(AlarmRequest),
-    /// Users, roles and the switch.
+    /// Manage users, roles and authentication.
     Auth(AuthCommand),
-    /// The version that all members speak.
+    /// Set the cluster version.
     ClusterVersionSet(ClusterVersionSetRequest),
     /// A member publishes its name and client URLs.
     ClusterMemberAttrSet(ClusterMemberAttrSetRequest),
-    /// Starts or ends a downgrade.
+    /// Start or end a downgrade.
     DowngradeInfoSet(DowngradeInfoSetRequest),
-    /// Nothing; etcd's tests write it into logs.
+    /// A no-op that etcd's tests write to the Raft log.
     DowngradeVersionTest(DowngradeVersionTestRequest),
 }
 
 open_enum! {
-    /// The order of a range's result.
+    /// The sort order of a range's results.
     SortOrder {
-        /// As the index has them.
+        /// Index order.
         None = 0,
         /// Smallest first.
         Ascend = 1,
@@ -130,15 +128,15 @@ open_enum! {
 }
 
 open_enum! {
-    /// What a range's result is sorted by.
+    /// The field by which a range's results are sorted.
     SortTarget {
         /// The key's bytes.
         Key = 0,
         /// The key's version.
         Version = 1,
-        /// The revision of its creation.
+        /// The create revision.
         Create = 2,
-        /// The revision of its last change.
+        /// The mod revision.
         Mod = 3,
         /// The value's bytes.
         Value = 4,
@@ -150,46 +148,42 @@ open_enum! {
 pub struct RangeRequest {
     /// The first key.
     pub key: Bytes,
-    /// Empty: just `key`; one zero byte: everything from `key`; else the first key that is out.
+    /// The exclusive end of the range. Empty means only `key`, and a single zero byte means all keys from `key` on.
     pub range_end: Bytes,
-    /// At most so many results, if above zero.
+    /// The maximum number of results, if positive.
     pub limit: i64,
-    /// The revision to read at; zero or less: now.
+    /// The revision to read at. Zero or less means the current revision.
     pub revision: i64,
-    /// In which order.
     pub sort_order: SortOrder,
-    /// Sorted by what.
     pub sort_target: SortTarget,
-    /// The serving member's own state will do. Decided by the shell; no effect here.
+    /// Allows the read to be served from the member's local state. Handled by the server; it has no effect here.
     pub serializable: bool,
-    /// Without values.
+    /// Omit values.
     pub keys_only: bool,
-    /// Without keys.
+    /// Return only the count.
     pub count_only: bool,
-    /// Drop keys changed before it; zero: off.
+    /// Exclude keys last modified before this revision. Zero disables the filter.
     pub min_mod_revision: i64,
-    /// Drop keys changed after it; zero: off.
+    /// Exclude keys last modified after this revision. Zero disables the filter.
     pub max_mod_revision: i64,
-    /// Drop keys created before it; zero: off.
+    /// Exclude keys created before this revision. Zero disables the filter.
     pub min_create_revision: i64,
-    /// Drop keys created after it; zero: off.
+    /// Exclude keys created after this revision. Zero disables the filter.
     pub max_create_revision: i64,
 }
 
 /// Writes one key.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct PutRequest {
-    /// The key.
     pub key: Bytes,
-    /// Its new value.
     pub value: Bytes,
-    /// The lease it is attached to.
+    /// The lease to attach the key to.
     pub lease: LeaseId,
-    /// Answer with what was there before.
+    /// Return the previous key-value pair.
     pub prev_kv: bool,
-    /// Keep the present value.
+    /// Keep the current value.
     pub ignore_value: bool,
-    /// Keep the present lease.
+    /// Keep the current lease.
     pub ignore_lease: bool,
 }
 
@@ -200,148 +194,137 @@ pub struct DeleteRangeRequest {
     pub key: Bytes,
     /// As in [`RangeRequest::range_end`].
     pub range_end: Bytes,
-    /// Answer with what was deleted.
+    /// Return the deleted key-value pairs.
     pub prev_kv: bool,
 }
 
 /// If all compares hold, runs `success`, else `failure`.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct TxnRequest {
-    /// All must hold.
+    /// The conditions, all of which must hold.
     pub compare: Vec<Compare>,
-    /// Runs if they do.
+    /// Runs if all compares hold.
     pub success: Vec<Op>,
-    /// Runs if one does not.
+    /// Runs if any compare fails.
     pub failure: Vec<Op>,
 }
 
 /// One operation of a transaction.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub enum Op {
-    /// Read.
     Range(RangeRequest),
-    /// Write.
     Put(PutRequest),
-    /// Delete.
     DeleteRange(DeleteRangeRequest),
-    /// A transaction inside the transaction.
+    /// A nested transaction.
     Txn(TxnRequest),
-    /// No operation was given: refused at the door, skipped in the log.
+    /// An unset operation. Validation rejects it, and apply skips it.
     Empty,
 }
 
 open_enum! {
-    /// The relation that a compare asks for: stored value first.
+    /// The relation that a compare tests, with the stored value on the left.
     CompareResult {
-        /// Stored = given.
+        /// Stored = operand.
         Equal = 0,
-        /// Stored > given.
+        /// Stored > operand.
         Greater = 1,
-        /// Stored < given.
+        /// Stored < operand.
         Less = 2,
-        /// Stored != given.
+        /// Stored != operand.
         NotEqual = 3,
     }
 }
 
 open_enum! {
-    /// What of a key is compared.
+    /// The field of a key that is compared.
     CompareTarget {
-        /// Its version.
+        /// The key's version.
         Version = 0,
-        /// The revision of its creation.
+        /// The create revision.
         Create = 1,
-        /// The revision of its last change.
+        /// The mod revision.
         Mod = 2,
-        /// Its value.
+        /// The key's value.
         Value = 3,
-        /// Its lease.
+        /// The key's lease ID.
         Lease = 4,
     }
 }
 
-/// What a compare's given side holds; it need not match the target, and then counts as zero or empty.
+/// The right-hand side of a compare. If it does not match the target, it counts as zero or empty.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub enum CompareOperand {
-    /// Nothing was given.
     #[default]
     Unset,
-    /// A version.
     Version(i64),
-    /// A revision of creation.
+    /// A create revision.
     Create(i64),
-    /// A revision of last change.
+    /// A mod revision.
     Mod(i64),
-    /// A value.
     Value(Bytes),
-    /// A lease.
+    /// A lease ID.
     Lease(i64),
 }
 
-/// One condition of a transaction, about one key or every key of a range.
+/// One condition of a transaction, on one key or on every key of a range.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct Compare {
     /// The relation.
     pub result: CompareResult,
-    /// What is compared.
     pub target: CompareTarget,
     /// The first key.
     pub key: Bytes,
-    /// The given side.
     pub operand: CompareOperand,
     /// As in [`RangeRequest::range_end`].
     pub range_end: Bytes,
 }
 
-/// Forget what was superseded at or before a revision.
+/// Discards rows that were superseded at or before a revision.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct CompactionRequest {
-    /// The revision that stays readable.
+    /// The oldest revision that stays readable.
     pub revision: i64,
-    /// Answer only when the rows are gone.
+    /// Respond only after the rows are physically removed.
     pub physical: bool,
 }
 
 /// Creates a lease.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct LeaseGrantRequest {
-    /// Its time to live in seconds.
+    /// The TTL in seconds.
     pub ttl: i64,
-    /// Its id, chosen before the request was proposed.
+    /// Chosen before the request is proposed.
     pub id: LeaseId,
 }
 
-/// Ends a lease.
+/// Revokes a lease.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct LeaseRevokeRequest {
-    /// Which.
     pub id: LeaseId,
 }
 
-/// How long one lease has left.
+/// The remaining TTL of one lease.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct LeaseCheckpoint {
-    /// Which lease.
     pub id: LeaseId,
-    /// Seconds.
+    /// In seconds.
     pub remaining_ttl: i64,
 }
 
-/// How long several leases have left.
+/// The remaining TTLs of several leases.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct LeaseCheckpointRequest {
-    /// One each.
     pub checkpoints: Vec<LeaseCheckpoint>,
 }
 
 open_enum! {
-    /// What is done with an alarm.
+    /// The action of an alarm request.
     AlarmAction {
-        /// List.
+        /// List alarms.
         Get = 0,
-        /// Raise.
+        /// Raise an alarm.
         Activate = 1,
-        /// Lower.
+        /// Clear an alarm.
         Deactivate = 2,
     }
 }
@@ -349,74 +332,67 @@ open_enum! {
 open_enum! {
     /// The kinds of alarm. Unknown ones are stored and listed too.
     AlarmKind {
-        /// Any, when listing.
+        /// Matches any kind when listing.
         None = 0,
-        /// The database quota is used up.
+        /// The backend quota is exhausted.
         NoSpace = 1,
-        /// The members' data differ.
+        /// The members' data is inconsistent.
         Corrupt = 2,
     }
 }
 
-/// Lists, raises or lowers an alarm.
+/// Lists, raises or clears an alarm.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct AlarmRequest {
-    /// Which of these.
     pub action: AlarmAction,
-    /// Whose alarm.
+    /// The member that the alarm belongs to.
     pub member: MemberId,
-    /// Which alarm.
     pub alarm: AlarmKind,
 }
 
-/// Sets the version that all members speak.
+/// Sets the cluster version.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct ClusterVersionSetRequest {
-    /// The version.
     pub version: Version,
 }
 
 /// A member's name and client URLs.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct ClusterMemberAttrSetRequest {
-    /// Whose.
     pub member: MemberId,
-    /// Its name.
     pub name: String,
-    /// Where clients reach it.
     pub client_urls: Vec<String>,
 }
 
 /// Starts or ends a downgrade.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct DowngradeInfoSetRequest {
-    /// Whether one is under way.
+    /// Whether a downgrade is in progress.
     pub enabled: bool,
-    /// The version it leads to.
+    /// The target version.
     pub version: String,
 }
 
-/// Nothing; etcd's tests write it into logs.
+/// A no-op that etcd's tests write to the Raft log.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct DowngradeVersionTestRequest {
-    /// Some version.
     pub version: String,
 }
 
 impl TxnRequest {
-    /// Whether both lists hold only ranges, so that it need not go through the log.
+    /// Whether both branches contain only ranges, so that the transaction can bypass the Raft log.
     #[must_use]
     pub fn is_read_only(&self) -> bool {
         self.success.iter().chain(&self.failure).all(|op| matches!(op, Op::Range(_)))
     }
 
-    /// Whether it is read-only and every range of both lists is content with the serving member's own state.
+    /// Whether the transaction is read-only and all ranges in both branches are serializable.
     #[must_use]
     pub fn is_serializable(&self) -> bool {
         self.success.iter().chain(&self.failure).all(|op| matches!(op, Op::Range(range) if range.serializable))
     }
 
-    /// The list that runs.
+    /// The operations that run for this result of the compares.
     #[must_use]
     pub fn branch(&self, succeeded: bool) -> &[Op] {
         if succeeded { &self.success } else { &self.failure }

@@ -1,10 +1,11 @@
-//! The numbers of the engine, one type each, with only the arithmetic that means something.
+//! Newtypes for IDs and counters, each with only the arithmetic that makes sense for it.
 //!
-//! An `Index` counts from the log's start, a `Revision` from the store's, a `Term` from the cluster's: mixing them up does not compile.
+//! An `Index` counts Raft log entries, a `Revision` store changes, and a `Term` elections. Mixing them up is a compile
+//! error.
 
 use core::fmt;
 
-/// A member of the cluster. Never zero for a real member.
+/// A member ID. Never zero for a real member.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct MemberId(pub u64);
 
@@ -12,21 +13,23 @@ pub struct MemberId(pub u64);
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct Term(pub u64);
 
-/// A position in the Raft log, from 1. Zero is the place before the first entry.
+/// A Raft log index, starting at 1. Zero precedes the first entry.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct Index(pub u64);
 
-/// A lease. Zero means "no lease"; negative ids are lawful, as in etcd.
+/// A lease ID. Zero means "no lease". Negative IDs are valid, as in etcd.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct LeaseId(pub i64);
 
-/// Finds the caller of a proposal or a read when its answer comes back: the request id in the payload's own header.
+/// A request ID that matches the result of a proposal or read to its caller. A proposal carries it in its payload's
+/// header.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct Ticket(pub u64);
 
 /// A point in the store's history: the transaction (`main`) and the change inside it (`sub`).
 ///
-/// `main` starts at 1 on an empty store; the first write makes 2. `sub` counts the changes of one transaction from 0.
+/// `main` is 1 for an empty store, so the first write has revision 2. `sub` numbers the changes of one transaction from
+/// 0.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct Revision {
     /// The transaction.
@@ -44,22 +47,22 @@ impl Term {
 }
 
 impl Index {
-    /// The place before the first entry.
+    /// The index before the first entry.
     pub const ZERO: Self = Self(0);
 
-    /// The place right after this one.
+    /// The next index.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0 + 1)
     }
 
-    /// The place `count` entries further on.
+    /// The index `count` entries later.
     #[must_use]
     pub const fn plus(self, count: u64) -> Self {
         Self(self.0 + count)
     }
 
-    /// How many entries lie after `earlier`, up to and including this place. Zero if this place is not later.
+    /// The number of entries after `earlier`, up to and including this index. Zero if this index is not later.
     #[must_use]
     pub const fn distance_from(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
@@ -67,13 +70,12 @@ impl Index {
 }
 
 impl Revision {
-    /// The point `(main, sub)`.
     #[must_use]
     pub const fn new(main: i64, sub: i64) -> Self {
         Self { main, sub }
     }
 
-    /// The point after every change of a transaction.
+    /// The revision after all changes of transaction `main`.
     #[must_use]
     pub const fn end_of(main: i64) -> Self {
         Self { main, sub: i64::MAX }

@@ -1,13 +1,13 @@
-//! The keys that a request means: one, an interval, or everything from a key on.
+//! Key ranges: a single key, an interval, or all keys from a given key on.
 //!
-//! etcd writes "from this key on" as an end of one zero byte, and "this key" as an empty end; here they are an enum, so
-//! that neither can be mistaken for an interval. Invariant: comparisons are of plain bytes.
+//! etcd encodes "from this key on" as an end of one zero byte, and "only this key" as an empty end. Here they are enum
+//! variants, so neither can be mistaken for an interval. Keys are compared bytewise.
 
 use core::ops::Bound;
 
 use bytes::Bytes;
 
-/// What an ordered map of keys is asked for.
+/// The bounds of a range query on an ordered map of keys.
 pub type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
 /// A set of keys.
@@ -15,23 +15,22 @@ pub type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 pub struct KeyRange {
     /// The first key.
     pub key: Bytes,
-    /// Where the set ends.
     pub end: KeyRangeEnd,
 }
 
-/// Where a set of keys ends.
+/// The end of a key range.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum KeyRangeEnd<K = Bytes> {
-    /// It is one key.
+    /// The range is a single key.
     One,
-    /// It ends before this key; empty if this key is not after the first.
+    /// The exclusive end. The range is empty unless this is greater than the first key.
     Before(K),
-    /// It has no end.
+    /// The range is unbounded.
     Open,
 }
 
 impl<'a> KeyRangeEnd<&'a [u8]> {
-    /// What `range_end` means on the wire.
+    /// Parses the wire's `range_end`.
     #[must_use]
     pub const fn parse(range_end: &'a [u8]) -> Self {
         match range_end {
@@ -43,7 +42,7 @@ impl<'a> KeyRangeEnd<&'a [u8]> {
 }
 
 impl KeyRange {
-    /// The set that `key` and `range_end` mean on the wire.
+    /// Parses the wire's `key` and `range_end`.
     #[must_use]
     pub fn parse(key: &Bytes, range_end: &Bytes) -> Self {
         let end = match KeyRangeEnd::parse(range_end) {
@@ -54,7 +53,7 @@ impl KeyRange {
         Self { key: key.clone(), end }
     }
 
-    /// The keys that begin so.
+    /// All keys with this prefix.
     #[must_use]
     pub fn of_prefix(prefix: &[u8]) -> Self {
         let end = match prefix.iter().rposition(|byte| *byte < u8::MAX) {
@@ -64,13 +63,12 @@ impl KeyRange {
         Self { key: Bytes::copy_from_slice(prefix), end }
     }
 
-    /// Every key there is.
+    /// The whole keyspace.
     #[must_use]
     pub const fn all() -> Self {
         Self { key: Bytes::new(), end: KeyRangeEnd::Open }
     }
 
-    /// Whether a key belongs to the set.
     #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
         match &self.end {
@@ -80,7 +78,8 @@ impl KeyRange {
         }
     }
 
-    /// The bounds of what is left after `after`; `None` if that is nothing (ordered maps refuse inverted bounds).
+    /// The bounds of the part of the range after `after`, or `None` if it is empty (ordered maps panic on inverted
+    /// bounds).
     #[must_use]
     pub fn bounds<'a>(&'a self, after: Option<&'a [u8]>) -> Option<Bounds<'a>> {
         let first = self.key.as_ref();

@@ -1,4 +1,4 @@
-//! Members, versions, and the changes of both that the log carries.
+//! Members, cluster versions, and the Raft log entries that change them.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -6,29 +6,24 @@ use core::fmt;
 
 use super::ids::{MemberId, Ticket};
 
-/// One member.
+/// A cluster member.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct Member {
-    /// Its id.
     pub id: MemberId,
-    /// Where other members reach it.
     pub peer_urls: Vec<String>,
-    /// Whether it only listens and has no vote.
+    /// Whether it is a non-voting learner.
     pub is_learner: bool,
-    /// Its name; empty until it has started.
+    /// Empty until the member has started.
     pub name: String,
-    /// Where clients reach it; empty until it has started.
+    /// Empty until the member has started.
     pub client_urls: Vec<String>,
 }
 
-/// A version of three numbers, as the cluster agrees on it.
+/// A semantic version, as used for the cluster version.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct Version {
-    /// Changes with what is no longer understood.
     pub major: u64,
-    /// Changes with what is new.
     pub minor: u64,
-    /// Changes with what is repaired.
     pub patch: u64,
 }
 
@@ -39,7 +34,7 @@ impl Version {
         Self { major, minor, patch }
     }
 
-    /// Reads `major.minor.patch`, each a plain decimal number.
+    /// Parses `major.minor.patch`, each a plain decimal number.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split('.');
@@ -59,40 +54,38 @@ impl fmt::Display for Version {
     }
 }
 
-/// The way of a cluster to an older version.
+/// The state of a cluster downgrade.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct Downgrade {
-    /// Whether the cluster is on it.
+    /// Whether a downgrade is in progress.
     pub enabled: bool,
-    /// Where it leads; empty if the cluster is not on it.
+    /// The target version. Empty if no downgrade is in progress.
     pub target: String,
 }
 
-/// A committed change of the membership.
+/// A committed membership change.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct ConfChange {
-    /// Finds the caller; zero for the entries of a bootstrap.
+    /// Identifies the caller. Zero for bootstrap entries.
     pub id: Ticket,
-    /// Who is changed.
+    /// The affected member.
     pub node: MemberId,
-    /// How.
     pub kind: ConfChangeKind,
 }
 
 /// The kinds of membership change that etcd logs.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub enum ConfChangeKind {
-    /// A member with a vote joins.
+    /// Adds a voting member.
     AddVoter(Member),
-    /// A member without a vote joins.
+    /// Adds a learner.
     AddLearner(Member),
-    /// A learner gets its vote.
+    /// Promotes a learner to a voter.
     Promote,
-    /// A member leaves for good.
+    /// Removes a member permanently.
     Remove,
-    /// A member is reached elsewhere.
+    /// Updates a member's peer URLs.
     Update {
-        /// Its new peer URLs.
         peer_urls: Vec<String>,
     },
 }

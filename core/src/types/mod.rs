@@ -1,7 +1,12 @@
-//! What the modules of the engine share: numbers, commands, replies, rows and writes. It uses none of them.
+//! Types shared by the engine's modules. This module depends on none of them.
 //!
-//! Reading order: [`ids`], [`key_range`] (which keys a request means), [`command`] (what the log carries), [`reply`] (what comes back), [`write`](mod@write) (what changes), [`rows`],
-//! [`membership`] and [`auth`] (what is stored).
+//! Suggested reading order:
+//! - [`ids`]: IDs and counters
+//! - [`key_range`]: key ranges
+//! - [`command`]: what the Raft log carries
+//! - [`reply`]: the results of commands
+//! - [`write`](mod@write): changes to the store
+//! - [`rows`], [`membership`] and [`auth`]: stored data
 
 pub mod auth;
 pub mod command;

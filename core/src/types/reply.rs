@@ -1,8 +1,8 @@
-//! What every member answers alike: the result of one applied command.
+//! The result of an applied command, identical on every member.
 //!
-//! A reply holds no rows. It names them by revision, and a range inside a transaction is named by its request and the
-//! point at which it must be read: only the member whose client waits evaluates it, outside apply. Invariant: a reply is
-//! a function of the log alone, so that a member without a client may drop it unread.
+//! A reply contains no rows. It refers to them by revision, and a range inside a transaction is represented by its
+//! request and read point. Only the member with the waiting client evaluates these, outside apply. Invariant: a reply
+//! depends only on the Raft log, so a member without a waiting client may drop it.
 
 use alloc::boxed::Box;
 use alloc::string::String;
@@ -13,40 +13,35 @@ use super::ids::{LeaseId, Revision};
 use super::membership::Member;
 use super::rows::{Alarm, ReadPoint};
 
-/// The answer to one command.
+/// The reply to one command.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub enum Reply {
-    /// To a put.
     Put(PutReply),
-    /// To a range that went through the log: read it there.
+    /// A range that went through the Raft log, to be read at the given point.
     Range(Box<RangeAt>),
-    /// To a range delete.
     DeleteRange(DeleteRangeReply),
-    /// To a transaction.
     Txn(TxnReply),
-    /// To the grant of a lease.
     LeaseGrant(LeaseGranted),
-    /// To a membership change: the members after it.
+    /// The members after a membership change.
     Members(Vec<Member>),
-    /// To an alarm request: the alarms that it was about.
+    /// The alarms that an alarm request listed or affected.
     Alarms(Vec<Alarm>),
-    /// To the question whether authentication is on.
+    /// The authentication status.
     AuthStatus {
-        /// Whether it is.
         is_enabled: bool,
-        /// The revision of users and roles.
+        /// The auth revision.
         revision: u64,
     },
-    /// To a request for users, roles, or the roles of a user.
+    /// User names, role names, or the roles of a user.
     Names(Vec<String>),
-    /// To a request for what a role allows.
+    /// The permissions of a role.
     Permissions(Vec<Permission>),
-    /// To a command whose answer carries nothing.
+    /// A reply without data.
     Empty,
 }
 
 impl Reply {
-    /// Whether the answer names rows, or ranges of them, that are still to be read.
+    /// Whether the reply refers to rows or ranges that still have to be read.
     #[must_use]
     pub fn names_rows(&self) -> bool {
         match self {
@@ -64,82 +59,78 @@ impl Reply {
     }
 }
 
-/// The answer to a put, alone or inside a transaction.
+/// The reply to a put, standalone or inside a transaction.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct PutReply {
-    /// The store's revision after it.
+    /// The store's revision after the put.
     pub revision: i64,
-    /// The row that held the key before, if asked for and there.
+    /// The key's previous row, if it was requested and exists.
     pub prev: Option<Revision>,
 }
 
-/// The answer to a range delete, alone or inside a transaction.
+/// The reply to a range delete, standalone or inside a transaction.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct DeleteRangeReply {
-    /// The store's revision after it; unchanged if nothing was deleted.
+    /// The store's revision after the delete. Unchanged if nothing was deleted.
     pub revision: i64,
-    /// How many keys were deleted.
+    /// The number of deleted keys.
     pub deleted: i64,
-    /// The rows that were deleted, in key order, if asked for.
+    /// The deleted rows in key order, if requested.
     pub prev: Vec<Revision>,
 }
 
-/// The answer to a transaction.
+/// The reply to a transaction.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct TxnReply {
-    /// The store's revision after the outermost transaction; zero in one that lies inside another.
+    /// The store's revision after the outermost transaction. Zero for a nested one.
     pub revision: i64,
     /// Whether the compares held.
     pub succeeded: bool,
-    /// One answer for each operation that ran.
+    /// One reply for each operation that ran.
     pub responses: Vec<OpReply>,
 }
 
-/// The answer to the grant of a lease.
+/// The reply to a lease grant.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub struct LeaseGranted {
-    /// Which.
     pub id: LeaseId,
-    /// The time to live that was granted, in seconds; it may be more than was asked for.
+    /// The granted TTL in seconds, which may be more than requested.
     pub ttl: i64,
 }
 
-/// The answer to one operation of a transaction.
+/// The reply to one operation of a transaction.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub enum OpReply {
-    /// To a range: read it there.
+    /// A range, to be read at the given point.
     Range(Box<RangeAt>),
-    /// To a put.
     Put(PutReply),
-    /// To a range delete.
     DeleteRange(DeleteRangeReply),
-    /// To a transaction inside the transaction.
+    /// A nested transaction.
     Txn(TxnReply),
-    /// To an operation that was not given.
+    /// An unset operation.
     Empty,
 }
 
-/// A range and the point at which it is to be read.
+/// A range request and the point at which to read it.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct RangeAt {
-    /// The range as asked.
     pub request: RangeRequest,
-    /// What "now" means for it.
+    /// The state that counts as current for this request.
     pub point: ReadPoint,
 }
 
-/// An error that is an answer: the same on every member, and never a failure of this machine.
+/// A deterministic request error: identical on every member, and never a local failure.
 ///
-/// The texts and codes that clients know are the shell's.
+/// The server maps it to the messages and codes that clients see.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum Rejected {
     /// A request without a key.
     EmptyKey,
-    /// The key that was to be kept is missing; also an operation that was not given.
+    /// The key whose value or lease was to be kept does not exist. Also used for an unset operation.
     KeyNotFound,
-    /// A value next to "keep the value".
+    /// A value was given together with `ignore_value`.
     ValueProvided,
-    /// A lease next to "keep the lease".
+    /// A lease was given together with `ignore_lease`.
     LeaseProvided,
     /// A transaction with more operations than allowed.
     TooManyOps,
@@ -147,29 +138,29 @@ pub enum Rejected {
     DuplicateKey,
     /// An unknown sort order or target.
     InvalidSortOption,
-    /// A stream of a range in another order than by key.
+    /// A streaming range with an order other than by key.
     StreamSort,
-    /// A stream of a range with revision filters.
+    /// A streaming range with revision filters.
     StreamFilter,
-    /// The revision asked for is no longer there.
+    /// The requested revision has been compacted.
     Compacted,
-    /// The revision asked for is not there yet.
+    /// The requested revision is in the future.
     FutureRevision,
-    /// The database quota is used up.
+    /// The backend quota is exhausted.
     NoSpace,
-    /// The members' data differ.
+    /// The members' data is inconsistent.
     Corrupt,
     /// No such lease.
     LeaseNotFound,
-    /// The lease exists already.
+    /// The lease already exists.
     LeaseExists,
-    /// The lease would live too long.
+    /// The requested TTL exceeds the maximum.
     LeaseTtlTooLarge,
     /// A member with this id exists.
     MemberExists,
     /// No such member.
     MemberNotFound,
-    /// The member was removed; its id never returns.
+    /// The member was removed, and its ID cannot be reused.
     MemberRemoved,
     /// Another member has one of these peer URLs.
     PeerUrlExists,
@@ -181,38 +172,38 @@ pub enum Rejected {
     RootUserNotExist,
     /// Enabling authentication while `root` lacks its role.
     RootRoleNotExist,
-    /// The user exists already.
+    /// The user already exists.
     UserAlreadyExist,
     /// A user without a name.
     UserEmpty,
     /// No such user.
     UserNotFound,
-    /// The role exists already.
+    /// The role already exists.
     RoleAlreadyExist,
     /// No such role.
     RoleNotFound,
     /// A role without a name.
     RoleEmpty,
-    /// A permission was to be granted, but none was given.
+    /// A grant request without a permission.
     PermissionNotGiven,
-    /// The user may not do this.
+    /// The user lacks permission.
     PermissionDenied,
     /// The user does not have the role.
     RoleNotGranted,
     /// The role does not have the permission.
     PermissionNotGranted,
-    /// Authentication is off.
+    /// Authentication is disabled.
     AuthNotEnabled,
     /// Wrong user or password.
     AuthFailed,
-    /// The member that was asked for a token has no key to sign one with.
+    /// This member has no signing key, so it can verify tokens but not issue them.
     VerifyOnly,
-    /// A user without a password does not get in with one; a hash that is none counts the same.
+    /// A password was given for a user that has none, or a password hash is malformed.
     NoPasswordUser,
-    /// The token is not, or no longer, valid.
+    /// The token is invalid or has expired.
     InvalidAuthToken,
-    /// The user that the whole store depends on cannot be removed.
+    /// An invalid auth change, such as removing `root` while authentication is enabled.
     InvalidAuthManagement,
-    /// The request was checked against an older auth store.
+    /// The request was authenticated at an older auth revision.
     AuthOldRevision,
 }

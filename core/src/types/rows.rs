@@ -1,4 +1,4 @@
-//! What the store holds, row by row, and the point at which it is read.
+//! The rows of the store, and the point at which they are read.
 
 use bytes::Bytes;
 
@@ -8,55 +8,50 @@ use super::ids::{LeaseId, MemberId, Revision};
 /// A stored key and value, as clients see it.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct KeyValue {
-    /// The key.
     pub key: Bytes,
-    /// The revision that created it.
+    /// The create revision.
     pub created: i64,
-    /// The revision that wrote this value.
+    /// The mod revision.
     pub modified: i64,
-    /// How many writes since its creation.
+    /// The number of writes since the key was created.
     pub version: i64,
-    /// The value.
     pub value: Bytes,
-    /// The lease it is attached to.
+    /// The lease that the key is attached to.
     pub lease: LeaseId,
 }
 
-/// What "now" means for a read.
+/// The state that counts as current for a read.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub struct ReadPoint {
     /// The last change that the read sees.
     pub at: Revision,
-    /// The store's revision that its answer tells.
+    /// The store revision that the response reports.
     pub revision: i64,
-    /// The last compaction when the point was taken.
+    /// The compact revision when the point was taken.
     pub compacted: i64,
 }
 
-/// What is stored of a lease.
+/// The stored state of a lease.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, PartialEq)]
 pub struct LeaseRow {
-    /// Which.
     pub id: LeaseId,
-    /// The time to live that was granted, in seconds.
+    /// The granted TTL, in seconds.
     pub ttl: i64,
-    /// What a new leader gives it, in seconds, from the last checkpoint; zero or less: all of it.
+    /// The remaining TTL at the last checkpoint, in seconds. Zero or less means the full TTL.
     pub remaining: i64,
 }
 
 impl LeaseRow {
-    /// What a new leader gives it, in seconds.
+    /// The TTL that a new leader gives the lease, in seconds.
     #[must_use]
     pub const fn allowance(&self) -> i64 {
         if 0 < self.remaining { self.remaining } else { self.ttl }
     }
 }
 
-/// One raised alarm.
+/// An active alarm.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub struct Alarm {
-    /// Whose.
     pub member: MemberId,
-    /// Of which kind.
     pub kind: AlarmKind,
 }

@@ -62,7 +62,7 @@ impl TombstoneRun {
         (0..self.count()).map(|nth| (self.revision(nth), self.key(nth)))
     }
 
-    /// The same from `start` on, with keys that outlive the run.
+    /// Like `iter`, from `start` on, with keys that outlive the run.
     pub fn iter_from(&self, start: Revision) -> impl Iterator<Item = (Revision, Bytes)> {
         let skipped = match start {
             _ if start <= self.first => 0,

@@ -1,6 +1,6 @@
-//! What applying a command changes in the store, and what watchers learn of it.
+//! The writes and watch events that applying a command produces.
 //!
-//! Whoever keeps a part of the store's state in memory follows the writes; nobody changes it in another way.
+//! All in-memory state of the store is derived from these writes. Nothing changes it in any other way.
 
 use bytes::Bytes;
 
@@ -10,63 +10,55 @@ use super::membership::{Downgrade, Member, Version};
 use super::rows::{Alarm, KeyValue, LeaseRow};
 use super::tombstones::TombstoneRun;
 
-/// One change of the store.
+/// One change to the store.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub enum Write {
-    /// A key has a new row.
+    /// Puts a key.
     Row {
-        /// Where.
         revision: Revision,
-        /// What.
         kv: KeyValue,
     },
-    /// A key is gone.
+    /// Deletes a key.
     Tombstone {
-        /// Where.
         revision: Revision,
-        /// Which.
         key: Bytes,
     },
-    /// Many keys are gone. These tombstones have no [`Event`]s: watchers read them from the store.
+    /// Deletes many keys. These tombstones have no [`Event`]s: watchers read them from the store.
     Tombstones(TombstoneRun),
-    /// A member is new or has changed.
+    /// Adds or updates a member.
     Member(Member),
-    /// A member has left for good.
+    /// Removes a member permanently.
     MemberRemoved(MemberId),
-    /// The version that all members speak.
+    /// Sets the cluster version.
     ClusterVersion(Version),
-    /// The cluster sets out for an older version, or gives that up.
+    /// Starts or cancels a downgrade.
     Downgrade(Downgrade),
     /// History before this revision is no longer readable, and its rows may be removed.
     Compacted(i64),
-    /// An alarm is raised.
+    /// Activates an alarm.
     AlarmRaised(Alarm),
-    /// An alarm is lowered.
+    /// Deactivates an alarm.
     AlarmLowered(Alarm),
-    /// A lease is new, or has less left.
+    /// Creates a lease or updates its checkpoint.
     Lease(LeaseRow),
-    /// A lease is gone. Its keys went before it, in the same outcome.
+    /// Removes a lease. Its keys are deleted earlier in the same outcome.
     LeaseRemoved(LeaseId),
-    /// Users, roles or the switch have changed.
+    /// Changes the auth store.
     Auth(AuthWrite),
 }
 
 /// A change of one key. Its row or tombstone is the write with the same revision.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub struct Event {
-    /// What happened.
     pub kind: EventKind,
-    /// When.
     pub revision: Revision,
-    /// The row that held the key before the command.
+    /// The key's row before the command.
     pub prev: Option<Revision>,
 }
 
-/// What happened to a key.
+/// The type of a watch event.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum EventKind {
-    /// It was written.
     Put,
-    /// It was deleted.
     Delete,
 }

@@ -1,7 +1,8 @@
-//! Bringing laggards up: which part of the history to read next, and who gets it.
+//! Catches up unsynced watchers: chooses the next chunk of history and distributes it.
 //!
-//! The shell reads a chunk of whole revisions, bounded in rows and bytes; everybody whose cursor lies in it shares it. Turns go round by position, so that
-//! a watcher that starts a million revisions ago delays one that starts ten ago by one chunk and not by a million revisions (etcd issue 22264).
+//! The server reads a chunk of whole revisions, bounded in rows and bytes, which all watchers with a cursor inside it
+//! share. Chunks are scheduled round-robin by revision, so a watcher that is a million revisions behind delays one that
+//! is ten behind by one chunk, not by a million revisions (etcd issue 22264).
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -14,25 +15,25 @@ use super::watcher::{Events, Filter, State};
 use super::{Change, Delivery, Payload, SendResult, WatcherId, Watchers};
 use crate::mutants::mutated;
 
-/// A part of the history: everything that happened from one revision to another, both included.
+/// All changes in an inclusive range of revisions.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct HistoryChunk {
     /// The first revision.
     pub from: i64,
-    /// The last one, whole.
+    /// The last revision, which is included completely.
     pub upto: i64,
     /// The changes, in order.
     pub changes: Vec<Change>,
 }
 
-/// Selections of one chunk that are kept for sharing. Each may be as large as the chunk.
+/// Maximum selections of one chunk that are cached for sharing. Each may be as large as the chunk.
 const SELECTIONS_MAX: usize = 32;
 
 const LAST: WatcherId = WatcherId { stream: super::StreamId(u64::MAX), id: i64::MAX };
 const FIRST: WatcherId = WatcherId { stream: super::StreamId(0), id: i64::MIN };
 
 impl Watchers {
-    /// Where to read next, if somebody lags and has room. It is at or before the position.
+    /// The revision to read from next, if an unsynced watcher's stream has capacity. Never above the position.
     #[must_use]
     pub fn wanted(&self) -> Option<i64> {
         let further = (Bound::Excluded((self.turn, LAST)), Bound::Unbounded);
@@ -40,7 +41,8 @@ impl Watchers {
         next.map(|(next, _)| *next)
     }
 
-    /// Everything below `compacted` is gone: ends the laggards that need it. One whose stream is full is told later.
+    /// Cancels the unsynced watchers that need revisions below `compacted`. A watcher whose stream is full is notified
+    /// later.
     pub fn on_compacted(&mut self, compacted: i64, deliver: &mut impl FnMut(Delivery) -> SendResult) {
         #[cfg(mutants)]
         if mutated!(EndToldAgain) {
@@ -58,7 +60,7 @@ impl Watchers {
         }
     }
 
-    /// The bug: ends nobody, and tells all so.
+    /// Injected bug: notifies the compacted watchers without cancelling them.
     #[cfg(mutants)]
     fn tell_ends_again(&mut self, compacted: i64, deliver: &mut impl FnMut(Delivery) -> SendResult) {
         let overtaken: Vec<_> = self.laggards.iter().copied().take_while(|(next, _)| *next < compacted).collect();
@@ -70,7 +72,7 @@ impl Watchers {
         }
     }
 
-    /// A chunk was read: everybody whose cursor lies in it gets its part.
+    /// Delivers a chunk to every unsynced watcher whose cursor is inside it.
     pub fn on_chunk(&mut self, chunk: &HistoryChunk, deliver: &mut impl FnMut(Delivery) -> SendResult) {
         assert!(chunk.from <= chunk.upto && chunk.upto <= self.position, "only what followers were offered is read");
         let readers = self.laggards_within(chunk.from, chunk.upto);
@@ -98,7 +100,7 @@ impl Watchers {
         self.laggards.range((from, FIRST)..=(upto, LAST)).map(|(_, id)| *id).collect()
     }
 
-    /// A laggard was offered everything below `next`.
+    /// Records that an unsynced watcher was offered everything below `next`.
     pub(super) fn move_on(&mut self, id: WatcherId, cursor: i64, next: i64, taken: SendResult) {
         self.laggards.remove(&(cursor, id));
         if taken == SendResult::Full && !mutated!(OverflowDropsTail) {
@@ -117,7 +119,7 @@ impl Watchers {
         }
     }
 
-    /// What the groups of these watchers want of some changes.
+    /// The indices of the changes that match each of these watchers' groups.
     fn select_for(&self, readers: &[WatcherId], changes: &[Change]) -> BTreeMap<GroupId, Vec<usize>> {
         if readers.is_empty() {
             return BTreeMap::new();
@@ -133,7 +135,7 @@ impl Watchers {
     }
 }
 
-/// What the readers of a chunk get, worked out once for those who get the same.
+/// The events of one chunk for each watcher, computed once for watchers that get the same ones.
 struct Parts<'a> {
     chunk: &'a HistoryChunk,
     selected: BTreeMap<GroupId, Vec<usize>>,
@@ -145,7 +147,7 @@ impl<'a> Parts<'a> {
         Self { chunk, selected, made: BTreeMap::new() }
     }
 
-    /// What a group wants from a cursor on.
+    /// The events for a group and filter, from `cursor` on.
     fn of(&mut self, group: GroupId, cursor: i64, filter: Filter) -> Events {
         let changes = &self.chunk.changes;
         let picked = self.selected.get(&group).map_or(&[][..], Vec::as_slice);

@@ -1,11 +1,13 @@
-//! How a large response is cut into pieces, by etcd's rule: a piece may reach the limit only if it holds a single event.
+//! Splits a large watch response into fragments. As in etcd, a fragment may reach the limit only if it holds a single
+//! event.
 
 use alloc::vec;
 use alloc::vec::Vec;
 
-/// Cuts a response of these events: how many go into each piece.
+/// Returns the number of events in each fragment.
 ///
-/// `events` are the bytes that each event adds; `whole` and `piece` are the bytes of a response without events, the latter with the mark that more follows.
+/// `events` holds the encoded size of each event. `whole` and `piece` are the sizes of a response without events, the
+/// latter with the fragment flag set.
 #[must_use]
 pub fn pieces(events: &[usize], whole: usize, piece: usize, limit: usize) -> Vec<usize> {
     if events.len() < 2 || whole + events.iter().sum::<usize>() < limit {

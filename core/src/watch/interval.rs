@@ -1,7 +1,9 @@
-//! Ranges of keys by what they contain: an AVL tree ordered by start and end, where each node knows the furthest end below it.
+//! An interval tree of key ranges: an AVL tree ordered by start and end, in which each node stores the maximum end of
+//! its subtree.
 //!
-//! Asking who contains a key costs the depth of the tree plus the answers, however many ranges lie elsewhere. Balanced by height and not by chance,
-//! because the engine draws nothing and a client must not be able to choose a bad shape.
+//! Finding the ranges that contain a key costs the depth of the tree plus the number of matches, however many other
+//! ranges there are. The tree is height-balanced rather than randomized, because the engine has no RNG and a client
+//! must not be able to force a degenerate shape.
 
 use alloc::vec::Vec;
 use core::cmp::Ordering;
@@ -10,14 +12,14 @@ use bytes::Bytes;
 
 use crate::mvcc::key_range::{KeyRange, KeyRangeEnd};
 
-/// A node's place; zero is none.
+/// An index into the node arena. Zero means no node.
 type Place = usize;
 const NONE: Place = 0;
 
-/// Ranges, each with a value.
+/// A map from key ranges to values.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct Intervals {
-    /// The first one is unused.
+    /// Index zero is an unused sentinel.
     nodes: Vec<Node>,
     free: Vec<Place>,
     root: Place,
@@ -27,7 +29,7 @@ pub struct Intervals {
 struct Node {
     start: Bytes,
     end: End,
-    /// The furthest end in this subtree.
+    /// The maximum end in this subtree.
     furthest: End,
     value: u64,
     left: Place,
@@ -35,7 +37,7 @@ struct Node {
     height: u32,
 }
 
-/// Where a range ends; `Open` is beyond every key.
+/// The end of a range. `Open` is greater than every key.
 #[derive(Clone, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
 enum End {
     Before(Bytes),
@@ -75,7 +77,7 @@ impl Intervals {
         None
     }
 
-    /// Adds a range that is not there yet.
+    /// Inserts a range that must not be present.
     pub fn insert(&mut self, span: &KeyRange, value: u64) {
         let end = ends_of(span);
         let node = Node { start: span.key.clone(), furthest: end.clone(), end, value, height: 1, ..Node::default() };
@@ -92,13 +94,13 @@ impl Intervals {
         self.root = self.insert_at(self.root, place);
     }
 
-    /// Removes a range that is there.
+    /// Removes a range that must be present.
     pub fn remove(&mut self, span: &KeyRange) {
         let end = ends_of(span);
         self.root = self.remove_at(self.root, &span.key, &end);
     }
 
-    /// Shows the value of each range that contains `key`, in their order.
+    /// Calls `each` with the value of every range that contains `key`, in range order.
     pub fn stab(&self, key: &[u8], each: &mut impl FnMut(u64)) {
         self.stab_at(self.root, key, each);
     }
@@ -149,7 +151,7 @@ impl Intervals {
         self.balance(at)
     }
 
-    /// Takes the first node out of a subtree: what is left, and the node.
+    /// Detaches the minimum node of a subtree. Returns the remaining subtree and that node.
     fn take_first(&mut self, at: Place) -> (Place, Place) {
         if self.nodes[at].left == NONE {
             return (self.nodes[at].right, at);
@@ -168,7 +170,7 @@ impl Intervals {
         if at == NONE { 0 } else { self.nodes[at].height }
     }
 
-    /// Brings a node's own knowledge up to date.
+    /// Recomputes a node's height and maximum end from its children.
     fn update(&mut self, at: Place) {
         let Node { left, right, .. } = self.nodes[at];
         let height = 1 + self.height(left).max(self.height(right));

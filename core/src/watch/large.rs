@@ -1,6 +1,7 @@
-//! A revision that is too large to hold in memory: the shell scans it once, in parts, for all unsynced watchers.
+//! Delivers a revision that is too large to hold in memory. The server scans it once, in parts, for all unsynced
+//! watchers.
 //!
-//! The scan only finds out which rows concern which watchers. Each watcher then gets a reference to its rows, and its
+//! The scan only determines which rows match which watchers. Each watcher then gets a reference to its rows, and its
 //! stream reads them from the store at the pace of its client.
 
 use alloc::collections::BTreeMap;
@@ -10,7 +11,7 @@ use super::{Change, Delivery, Payload, SendResult, StoredEvents, Watchers};
 use crate::apply::EventKind;
 use crate::ids::Revision;
 
-/// What a scan has found so far.
+/// The state of a scan.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct LargeRevision {
     revision: i64,
@@ -43,7 +44,7 @@ impl Watchers {
         LargeRevision { revision, last_group: self.registry.last_group(), found: BTreeMap::new() }
     }
 
-    /// Notes the next row of the revision.
+    /// Records the next row of the revision.
     pub fn scan_large(&self, scan: &mut LargeRevision, at: Revision, change: &Change) {
         self.registry.wanting(&change.kv.key, &mut |group| {
             let found = scan.found.entry(group).or_insert(Found { first: at, last: at, puts: 0, deletes: 0 });

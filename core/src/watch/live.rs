@@ -1,4 +1,4 @@
-//! What just happened, for the watchers that follow.
+//! Delivers new revisions to synced watchers.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -10,7 +10,8 @@ use super::{Change, Delivery, Payload, RevisionEvents, SendResult, StreamId, Wat
 use crate::mutants::mutated;
 
 impl Watchers {
-    /// The next revision: it is offered to every follower that wants it. Whoever's stream is full lags from here on.
+    /// Offers the next revision to every synced watcher that matches it. A watcher whose stream is full becomes
+    /// unsynced.
     pub fn on_revision(&mut self, happened: &RevisionEvents, deliver: &mut impl FnMut(Delivery) -> SendResult) {
         let revision = happened.revision;
         assert!(self.position < revision, "revisions come in order");
@@ -49,7 +50,7 @@ impl Watchers {
         }
     }
 
-    /// What happened up to `upto` can no longer be told live: every follower lags.
+    /// Revisions up to `upto` can no longer be delivered live, so the synced watchers that need them become unsynced.
     pub fn fell_behind(&mut self, upto: i64) {
         assert!(self.position <= upto, "the position never goes down");
         let keeps_cursor = mutated!(LiveKeepsCursor);
@@ -69,7 +70,7 @@ impl Watchers {
         self.position = upto;
     }
 
-    /// A stream that was full has room again.
+    /// A full stream has capacity again.
     pub fn drained(&mut self, stream: StreamId) {
         let Some(waiting) = self.streams.get_mut(&stream) else { return };
         for id in core::mem::take(&mut waiting.stalled) {
@@ -81,7 +82,7 @@ impl Watchers {
     }
 }
 
-/// Which changes each group wants, by their places.
+/// The indices of the changes that match each group.
 pub(super) fn select(registry: &Registry, changes: &[Change]) -> BTreeMap<GroupId, Vec<usize>> {
     let mut selected: BTreeMap<GroupId, Vec<usize>> = BTreeMap::new();
     for (place, change) in changes.iter().enumerate() {
@@ -90,7 +91,7 @@ pub(super) fn select(registry: &Registry, changes: &[Change]) -> BTreeMap<GroupI
     selected
 }
 
-/// What one group's changes are under each filter, worked out when somebody asks.
+/// One group's events under each filter, computed on demand.
 pub(super) struct FilteredEvents<'a> {
     changes: &'a [Change],
     picked: Vec<usize>,

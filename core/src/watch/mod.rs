@@ -1,14 +1,22 @@
-//! Watching: who wants which changes, how far each watcher is, and what it gets next.
+//! Watches: tracks each watcher's range and cursor, and decides what it receives next.
 //!
-//! A watcher is a cursor on the one history of revisions. It follows live while its stream takes what it is given; when the stream is full, or when
-//! it starts in the past, it lags and is brought up in bounded chunks, without a gap and without a repeat, until it follows again. Nobody waits for
-//! anybody: what a stream cannot take moves no cursor.
+//! A watcher is a cursor into the history of revisions. It is *synced* while its stream accepts live events. If the
+//! stream fills up, or if the watcher starts in the past, it is *unsynced* and catches up in bounded chunks, without
+//! gaps or duplicates. Delivery never blocks: if a stream does not accept a delivery, the cursor does not advance.
 //!
-//! Reading order: [`interval`] and [`registry`] (who wants a key), [`watcher`] (one cursor), this file (creation, live), [`catch_up`], [`progress`],
-//! [`fragment`] (how a large response is cut).
+//! Suggested reading order:
+//! - [`interval`] and [`registry`]: finding the watchers of a key
+//! - [`watcher`]: one cursor
+//! - this file: creating and cancelling watchers
+//! - [`catch_up`]: unsynced watchers
+//! - [`progress`]: progress notifications
+//! - [`fragment`]: splitting large responses
 //!
-//! Invariants: a cursor never goes down; a watcher that follows has been offered everything up to the position; one that lags has been offered
-//! everything below its cursor; all changes of one revision are offered at once.
+//! Invariants:
+//! - A cursor never decreases.
+//! - A synced watcher has been offered everything up to the position.
+//! - An unsynced watcher has been offered everything below its cursor.
+//! - All changes of one revision are offered together.
 
 pub mod catch_up;
 pub mod fragment;
@@ -35,69 +43,65 @@ pub use self::catch_up::HistoryChunk;
 pub use self::large::LargeRevision;
 pub use self::watcher::{Events, Filter, Selection, WatchOptions};
 
-/// A stream of watchers: one client connection's worth of them.
+/// Identifies a client's watch stream, which can carry many watchers.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct StreamId(pub u64);
 
-/// A watcher, in its stream.
+/// Identifies a watcher across streams.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct WatcherId {
-    /// The stream.
     pub stream: StreamId,
-    /// Its number there, as the client knows it. Any number is lawful.
+    /// The watch ID within the stream, as the client sees it. Any value is valid.
     pub id: i64,
 }
 
 /// One change of one key.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct Change {
-    /// What happened.
     pub kind: EventKind,
-    /// What the key holds now; of a deleted one only the key and the revision.
+    /// The key's new state. For a delete, only the key and the revision are set.
     pub kv: KeyValue,
-    /// Where to find what it held before.
+    /// Where to find the previous value.
     pub before: PreviousValue,
 }
 
-/// Where to find what a key held before a change.
+/// Where to find a key's value before a change.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum PreviousValue {
-    /// It held nothing.
+    /// The key did not exist.
     Nothing,
     /// In this row.
     At(Revision),
-    /// Whatever the index says about the revision before.
+    /// Look it up in the index at the preceding revision.
     LookUp,
 }
 
-/// Everything that one revision changed.
+/// All changes of one revision.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct RevisionEvents {
-    /// The revision.
     pub revision: i64,
-    /// Its changes, in order; at least one.
+    /// In order. Never empty.
     pub changes: Vec<Change>,
 }
 
-/// Something for one watcher.
+/// A message for one watcher.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct Delivery {
-    /// Which watcher.
     pub to: WatcherId,
-    /// What.
     pub what: Payload,
 }
 
-/// What a watcher gets.
+/// The content of a delivery.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub enum Payload {
-    /// Changes that it asked for.
+    /// Changes that match the watcher.
     Events {
-        /// The revision that the response tells: that of the changes if it follows, the newest one if it lags.
+        /// The revision in the response's header: that of the changes for a synced watcher, and the latest one for an
+        /// unsynced watcher.
         revision: i64,
-        /// The changes, in order, never empty. Watchers that get the same share them.
+        /// The changes, in order. Never empty. Shared by watchers that receive the same ones.
         events: Events,
-        /// How it wants them.
+        /// The watcher's options.
         interest: WatchOptions,
     },
     /// Changes of a revision that is too large to hold in memory.
@@ -106,12 +110,12 @@ pub enum Payload {
         revision: i64,
         /// Where the changes are.
         events: StoredEvents,
-        /// How the watcher wants them.
+        /// The watcher's options.
         interest: WatchOptions,
     },
-    /// Nothing more: what it needs next is compacted.
+    /// The watcher is cancelled, because its next revision has been compacted.
     Compacted {
-        /// The revision of the compaction.
+        /// The compact revision.
         compacted: i64,
     },
 }
@@ -123,64 +127,61 @@ pub struct StoredEvents {
     pub first: Revision,
     /// The last row to read.
     pub last: Revision,
-    /// How many rows match; at least one.
+    /// The number of matching rows, at least one.
     pub count: usize,
 }
 
-/// Whether a stream took a delivery.
+/// Whether a stream accepted a delivery.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum SendResult {
-    /// It did.
     Yes,
-    /// It is full: the watcher lags until the stream is drained.
+    /// The stream is full. The watcher is unsynced until the stream drains.
     Full,
 }
 
 /// Why a watcher was not created.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum CreateError {
-    /// It starts below zero, which is told as compacted.
+    /// The start revision is negative, which is reported as compacted.
     NegativeStart,
-    /// Its range is empty.
+    /// The key range is empty.
     EmptyRange,
-    /// The id is taken in this stream.
+    /// The ID is already in use on this stream.
     DuplicateId,
 }
 
-/// A watcher to create.
+/// A request to create a watcher.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct Create {
-    /// The wanted id; zero for the next free one.
+    /// The requested ID, or zero for the next free one.
     pub id: i64,
     /// The first key.
     pub key: Bytes,
     /// The end of the range, as on the wire.
     pub range_end: Bytes,
-    /// The first revision; zero for what comes next.
+    /// The start revision, or zero for the next revision.
     pub start: i64,
-    /// Which changes, and how.
     pub interest: WatchOptions,
-    /// Whether it wants to be told of progress from time to time.
+    /// Whether to send periodic progress notifications.
     pub progress: bool,
 }
 
-/// A new watcher.
+/// The result of creating a watcher.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub struct Created {
-    /// Its id.
     pub id: i64,
-    /// The compaction that it starts below, if it does: it ends before it began, but keeps its id.
+    /// The compact revision, if the watcher starts below it. The watcher is then cancelled from the start, but keeps
+    /// its ID.
     pub compacted: Option<i64>,
 }
 
-/// Keys that somebody watches.
+/// A key range that has watchers.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct WatchedRange {
-    /// Above zero, and larger for ranges that came later.
+    /// Positive, and increasing in order of creation.
     pub id: u64,
-    /// The keys.
     pub range: KeyRange,
-    /// How many watch exactly these.
+    /// The number of watchers on exactly this range.
     pub watchers: usize,
 }
 
@@ -188,70 +189,70 @@ pub struct WatchedRange {
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct Watchers {
     registry: Registry,
-    /// The newest revision that followers were offered.
+    /// The latest revision that was offered to synced watchers.
     position: i64,
-    /// Watchers that lag and may be given more, by their cursors.
+    /// Unsynced watchers that are not stalled, ordered by cursor.
     laggards: BTreeSet<(i64, WatcherId)>,
     streams: BTreeMap<StreamId, Stream>,
-    /// The chunk that was worked on last ended here: the next one is for somebody further on, so that one far behind delays no other.
+    /// The revision after the last chunk. The next chunk goes to a watcher beyond it, so that one that is far behind
+    /// does not starve the others.
     turn: i64,
-    /// Watchers that do not follow.
+    /// The number of unsynced watchers, including stalled ones.
     slow: usize,
 }
 
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 struct Stream {
-    /// No id below this one is handed out any more.
+    /// The lowest ID that may still be assigned automatically.
     next_id: i64,
-    /// Watchers that lag and whose last delivery found the stream full.
+    /// Unsynced watchers whose last delivery found the stream full.
     stalled: BTreeSet<i64>,
-    /// Watchers that want to be told of progress.
+    /// Watchers that requested progress notifications.
     reporting: BTreeSet<i64>,
 }
 
 impl Watchers {
-    /// No watchers, before the next revision after `position`.
+    /// An empty set of watchers. The next revision is the one after `position`.
     #[must_use]
     pub fn new(position: i64) -> Self {
         Self { position, ..Self::default() }
     }
 
-    /// The newest revision that followers were offered.
+    /// The latest revision that was offered to synced watchers.
     #[must_use]
     pub const fn position(&self) -> i64 {
         self.position
     }
 
-    /// How many watchers there are, ended ones that keep their id among them.
+    /// The number of watchers, including compacted ones that still hold their ID.
     #[must_use]
     pub fn len(&self) -> usize {
         self.registry.len()
     }
 
-    /// Whether there is no watcher.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.registry.len() == 0
     }
 
-    /// How many watchers lag.
+    /// The number of unsynced watchers.
     #[must_use]
     pub const fn slow(&self) -> usize {
         self.slow
     }
 
-    /// What is watched, behind the range with this id.
+    /// The watched ranges with an ID above `id`.
     pub fn ranges_after(&self, id: u64) -> impl Iterator<Item = WatchedRange> {
         self.registry.groups_from(id.saturating_add(1))
     }
 
-    /// A new stream.
+    /// Registers a new stream.
     pub fn open(&mut self, stream: StreamId) {
         let before = self.streams.insert(stream, Stream::default());
         assert!(before.is_none(), "stream numbers are not used again");
     }
 
-    /// A stream ended, and its watchers with it.
+    /// Removes a stream and its watchers.
     pub fn close(&mut self, stream: StreamId) {
         for id in self.registry.of_stream(stream) {
             self.remove(id);
@@ -259,10 +260,10 @@ impl Watchers {
         self.streams.remove(&stream);
     }
 
-    /// Creates a watcher while the store stands at `current`, with everything up to `compacted` compacted.
+    /// Creates a watcher, given the store's revision `current` and its compact revision `compacted`.
     ///
     /// # Errors
-    /// [`CreateError`]; nothing changes.
+    /// See [`CreateError`]. Nothing is changed.
     pub fn create(
         &mut self,
         stream: StreamId,
@@ -299,12 +300,12 @@ impl Watchers {
         Ok(Created { id: id.id, compacted: is_compacted.then_some(compacted) })
     }
 
-    /// Cancels a watcher. Says whether there was one.
+    /// Cancels a watcher. Returns whether it existed.
     pub fn cancel(&mut self, id: WatcherId) -> bool {
         self.remove(id)
     }
 
-    /// Whether a watcher of this stream wants to be told of progress.
+    /// Whether any watcher on this stream requested progress notifications.
     #[must_use]
     pub fn reports(&self, stream: StreamId) -> bool {
         self.streams.get(&stream).is_some_and(|stream| !stream.reporting.is_empty())
@@ -350,13 +351,13 @@ impl Create {
 }
 
 impl Change {
-    /// What it counts for where memory is bounded.
+    /// The size charged against memory limits.
     #[must_use]
     pub fn cost_bytes(&self) -> usize {
         self.kv.key.len() + self.kv.value.len() + size_of::<Self>()
     }
 
-    /// Whether it made the key.
+    /// Whether this change created the key.
     #[must_use]
     pub fn is_creation(&self) -> bool {
         self.kind == EventKind::Put && self.kv.created == self.kv.modified
@@ -364,7 +365,7 @@ impl Change {
 }
 
 impl RevisionEvents {
-    /// What it counts for where memory is bounded.
+    /// The size charged against memory limits.
     #[must_use]
     pub fn cost_bytes(&self) -> usize {
         self.changes.iter().map(Change::cost_bytes).sum()

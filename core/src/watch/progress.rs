@@ -1,7 +1,7 @@
-//! Progress: telling a client how far it has seen everything, although nothing happened.
+//! Progress notifications: tell a client the revision up to which it has received all events.
 //!
-//! A report at revision R says that every change up to R was sent before it on the same stream. So it may come only from a watcher that follows, and only
-//! at or beyond its start (etcd issues 15220 and 20221).
+//! A notification at revision R means that every change up to R was sent before it on the same stream. It may therefore
+//! be sent only for a synced watcher, and only at or above its start revision (etcd issues 15220 and 20221).
 
 use alloc::vec::Vec;
 
@@ -9,17 +9,18 @@ use super::watcher::State;
 use super::{StreamId, WatcherId, Watchers};
 use crate::mutants::mutated;
 
-/// Whether the next tick reports.
+/// Whether the next tick sends a progress notification.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum Reporting {
-    /// It does.
+    /// The next tick sends one.
     Due,
-    /// It does not: changes told as much since the last one.
+    /// Events were sent since the last tick, so no notification is needed.
     Told,
 }
 
 impl Watchers {
-    /// A client asks how far the watchers of its stream are. One answer for all of them; none if there is none, or if one of them is not there yet.
+    /// Handles a progress request: one revision for all watchers of the stream. `None` if the stream has no watchers,
+    /// or if any of them has not caught up.
     #[must_use]
     pub fn progress(&self, stream: StreamId) -> Option<i64> {
         let mut watchers = self.registry.of_stream(stream).peekable();
@@ -27,7 +28,7 @@ impl Watchers {
         watchers.all(|id| self.is_told_all(id)).then_some(self.position)
     }
 
-    /// The time between two reports is over: the watchers of `stream` to report, at the position.
+    /// Handles the progress interval. Returns the watchers of `stream` to notify, at the current position.
     #[must_use]
     pub fn tick(&mut self, stream: StreamId) -> Vec<WatcherId> {
         let ids: Vec<i64> =
@@ -47,7 +48,7 @@ impl Watchers {
         reports
     }
 
-    /// Whether a watcher was offered everything up to the position, and that is worth telling.
+    /// Whether a watcher is synced and the position has reached its start revision.
     fn is_told_all(&self, id: WatcherId) -> bool {
         let watcher = self.registry.get(id).expect("the registry named it");
         let follows = watcher.state == State::Following || mutated!(ProgressAhead);

@@ -1,7 +1,7 @@
-//! Who wants what: single keys in a map, ranges in an interval tree, and watchers of one identical span in one group.
+//! Indexes watchers by key: single keys in a map, and ranges in an interval tree.
 //!
-//! A change finds the groups that want it without looking at the others, and what it means for a group is worked out once, be it for one watcher
-//! or for thousands.
+//! Watchers of an identical range form a group. A change finds its matching groups without visiting the others, and its
+//! events are computed once per group, whether that has one watcher or thousands.
 
 use alloc::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use super::watcher::Watcher;
 use super::{StreamId, WatchedRange, WatcherId};
 use crate::mvcc::key_range::{KeyRange, KeyRangeEnd};
 
-/// A group of watchers with the same span. Numbers are not used again.
+/// Identifies a group of watchers with the same range. IDs are not reused.
 pub(super) type GroupId = u64;
 
 /// All watchers.
@@ -36,7 +36,7 @@ impl Registry {
         self.homes.len()
     }
 
-    /// The number of the newest group.
+    /// The ID of the newest group.
     pub(super) const fn last_group(&self) -> GroupId {
         self.last_group
     }
@@ -74,19 +74,19 @@ impl Registry {
         self.groups.get_mut(self.homes.get(&id)?)?.members.get_mut(&id)
     }
 
-    /// The group of a watcher that is there.
+    /// The group of a watcher, which must exist.
     pub(super) fn home(&self, id: WatcherId) -> GroupId {
         self.homes[&id]
     }
 
-    /// The watchers of a stream, in the order of their ids.
+    /// The watchers of a stream, ordered by ID.
     pub(super) fn of_stream(&self, stream: StreamId) -> impl Iterator<Item = WatcherId> + use<> {
         let (first, last) = (WatcherId { stream, id: i64::MIN }, WatcherId { stream, id: i64::MAX });
         let ids: alloc::vec::Vec<WatcherId> = self.homes.range(first..=last).map(|(id, _)| *id).collect();
         ids.into_iter()
     }
 
-    /// The groups from this number on, with their spans and sizes.
+    /// The groups from ID `first` on, with their ranges and sizes.
     pub(super) fn groups_from(&self, first: GroupId) -> impl Iterator<Item = WatchedRange> {
         let groups = self.groups.range(first..);
         groups.map(|(id, group)| WatchedRange { id: *id, range: group.span.clone(), watchers: group.members.len() })
@@ -102,7 +102,7 @@ impl Registry {
         self.groups.values_mut().flat_map(|group| group.members.iter_mut().map(|(id, watcher)| (*id, watcher)))
     }
 
-    /// Shows every group that wants `key`.
+    /// Calls `each` for every group whose range contains `key`.
     pub(super) fn wanting(&self, key: &[u8], each: &mut impl FnMut(GroupId)) {
         if let Some(group) = self.keys.get(key) {
             each(*group);

@@ -1,4 +1,4 @@
-//! One watcher: a cursor, and what it wants to see.
+//! A watcher's cursor and options.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -10,7 +10,7 @@ use crate::apply::EventKind;
 /// Changes that several watchers may share.
 pub type Events = Arc<Selection>;
 
-/// Some changes, in order.
+/// An ordered list of changes.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct Selection {
     changes: Vec<Change>,
@@ -34,62 +34,59 @@ impl core::ops::Deref for Selection {
 }
 
 impl Selection {
-    /// What they count for where memory is bounded.
+    /// The size charged against memory limits.
     #[must_use]
     pub const fn cost_bytes(&self) -> usize {
         self.bytes
     }
 }
 
-/// Which kinds of changes a watcher does not want.
+/// The event types that a watcher filters out.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct Filter {
-    /// No puts.
     pub no_put: bool,
-    /// No deletes.
     pub no_delete: bool,
 }
 
-/// Which changes, and how they are told.
+/// Which events a watcher receives, and in what form.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, PartialEq)]
 pub struct WatchOptions {
-    /// What is left out.
     pub filter: Filter,
-    /// With what the keys held before.
+    /// Include previous key-value pairs.
     pub prev_kv: bool,
-    /// In pieces if they are large.
+    /// Split large responses into fragments.
     pub fragment: bool,
 }
 
-/// Where a watcher stands.
+/// The state of a watcher.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub(super) enum State {
-    /// It is offered every revision as it comes, from its cursor on.
+    /// Receives each new revision as it happens, from its cursor on.
     Following,
-    /// It is behind, at its cursor.
+    /// Behind the position, and catching up from its cursor.
     Lagging,
-    /// It was told that it ended; only its id is left.
+    /// Cancelled by a compaction and notified. Only its ID remains reserved.
     Compacted,
 }
 
-/// A watcher.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub(super) struct Watcher {
-    /// The cursor: nothing below it is ever offered again. Of a follower it counts only if it lies beyond the position.
+    /// The cursor. Nothing below it is offered again. For a synced watcher, it matters only if it is above the
+    /// position.
     pub(super) next: i64,
-    /// What the client asked for; zero for what comes next.
+    /// The requested start revision, or zero for the next revision.
     pub(super) start: i64,
     pub(super) state: State,
     pub(super) interest: WatchOptions,
-    /// Whether progress is due; `None` if it is not wanted.
+    /// `None` if progress notifications were not requested.
     pub(super) reporting: Option<Reporting>,
 }
 
 impl Filter {
-    /// How many filters there are.
+    /// The number of distinct filters.
     pub(super) const COUNT: usize = 4;
 
-    /// Whether a change of this kind is told.
+    /// Whether an event of this kind is delivered.
     #[must_use]
     pub const fn passes(self, kind: EventKind) -> bool {
         match kind {
@@ -109,7 +106,7 @@ impl Watcher {
         self.next = self.next.max(next);
     }
 
-    /// It was given changes: the next progress report is left out.
+    /// Records that events were delivered, which suppresses the next progress notification.
     pub(super) fn on_events(&mut self) {
         if let Some(reporting) = &mut self.reporting {
             *reporting = Reporting::Told;

@@ -1,13 +1,19 @@
-//! Every interleaving of the shipping engine within bounds: elections, replication, commits, reads, crashes, lost writes.
+//! Model-checks the production Raft engine: every interleaving of elections, replication, commits, reads, crashes and
+//! lost writes, within bounds.
 //!
-//! The model adds nothing to Raft: a state holds [`Raft`](detcd_core::raft::Raft) values, their disks and the messages
-//! under way, and an action is one input. A message that is never delivered is a lost one. Leases count as over at all
-//! times, since a lease only silences: whatever it prevents is also a lost message. Each model ends by itself, with all
-//! states seen. `RUSTFLAGS='--cfg mutants --cfg verify' cargo test -p detcd-core --test raft_model` also shows, for
-//! every known bug, that a model finds it.
+//! The model adds nothing to Raft. A state holds [`Raft`](detcd_core::raft::Raft) values, their disks and the in-flight
+//! messages, and an action is one input. A message that is never delivered counts as lost. Leader leases always count
+//! as expired, because a lease only suppresses messages, which message loss already covers. Each model is explored
+//! exhaustively. `RUSTFLAGS='--cfg mutants --cfg verify' cargo test -p detcd-core --test raft_model` also checks that
+//! every injected bug is found by some model.
 //!
-//! Reading order: `world` (state and actions), `shell` (what effects do), `promise` (what must hold, checked after every step), `starts` (where the
-//! models begin and how far they go), `sound` (the engine keeps its promises), `mutants` (a broken one does not).
+//! Suggested reading order:
+//! - `world`: states and actions
+//! - `shell`: the execution of effects
+//! - `promise`: the invariants, checked after every step
+//! - `starts`: initial states and bounds
+//! - `sound`: the engine upholds the invariants
+//! - `mutants`: an engine with an injected bug does not
 #![allow(clippy::disallowed_types, reason = "a search is told with the time that it took; the engine gets no clock")]
 #![allow(clippy::unwrap_used, reason = "a test says what failed by failing")]
 #![allow(clippy::print_stderr, reason = "the sizes of the models are worth reading")]

@@ -1,4 +1,4 @@
-//! A checker that never failed has proved nothing: each known bug must be found, and as the broken promise that it is.
+//! Tests the model checker itself: each injected bug must be found, as a violation of the expected invariant.
 
 use detcd_core::ids::MemberId;
 use detcd_core::raft::{Change, Mutant};
@@ -8,7 +8,7 @@ use super::promise::Promise;
 use super::starts;
 use super::world::{Bounds, Cluster, KEPT};
 
-/// Walks until a promise breaks.
+/// Searches until an invariant is violated, and asserts that it is the expected one.
 fn is_found(mutant: Mutant, promise: Promise, mut cluster: Cluster) {
     cluster.config.mutant = Some(mutant);
     let begin = std::time::Instant::now();
@@ -126,5 +126,5 @@ fn a_snapshot_that_is_acknowledged_before_it_is_durable() {
     is_found(Mutant::SnapshotBeforeDurable, Promise::AcknowledgedIsDurable, starts::behind(bounds));
 }
 
-/// Two steps from three voters to the first alone.
+/// Two removals that leave the first of three voters alone.
 const LEAVE_ONE: [Change; 2] = [Change::Remove(MemberId(3)), Change::Remove(MemberId(2))];

@@ -1,6 +1,6 @@
-//! What must hold in every state, with the memory that it takes to see it broken.
+//! The invariants that must hold in every state, and the history needed to check them.
 //!
-//! The names are those of the Raft paper's figure 3, where it has one.
+//! The names follow figure 3 of the Raft paper where possible.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use detcd_core::raft::{Change, Configuration, Entry, EntryKind, LogPosition, Raf
 
 use super::world::Member;
 
-/// A promise of the engine.
+/// An invariant of the engine.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub(crate) enum Promise {
     /// At most one leader per term.
@@ -18,31 +18,32 @@ pub(crate) enum Promise {
     LogMatching,
     /// A leader has everything that was committed in earlier terms.
     LeaderCompleteness,
-    /// Nobody commits another entry at the same place, or installs a store that stands elsewhere.
+    /// No two members commit different entries at the same index, and only snapshots of committed positions are
+    /// installed.
     StateMachineSafety,
-    /// What is committed is on the disks of a majority of those who vote then.
+    /// A committed entry is durable on a quorum of the voters at that time.
     CommittedIsDurable,
-    /// What is acknowledged is on the own disk.
+    /// An acknowledged entry is locally durable.
     AcknowledgedIsDurable,
-    /// What is applied is on the own disk, in order.
+    /// Entries are applied in order, and only when locally durable.
     AppliedIsDurable,
-    /// Members that have applied the same know the same members.
+    /// Members with the same applied index have the same configuration.
     SameConfiguration,
     /// A transferee has the whole log when it is told to campaign.
     HeirIsComplete,
-    /// A read sees everything that was committed before it was asked.
+    /// A read sees everything that was committed before it was requested.
     FreshReads,
-    /// The engine's own facts hold.
+    /// The engine's internal assertions hold.
     NoAssertionFails,
 }
 
-/// What has happened so far, as an outsider sees it.
+/// The history of the run, as a global observer sees it.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub(crate) struct History {
     leaders: BTreeMap<Term, MemberId>,
-    /// Where the story begins, and the members there.
+    /// The initial log position and configuration.
     begin: (LogPosition, Configuration),
-    /// Committed entries from there on, each with the term of the member that first said so.
+    /// The entries committed since then, each with the term of the member that first reported it as committed.
     committed: Vec<(Entry, Term)>,
 }
 
@@ -51,7 +52,7 @@ impl History {
         Self { leaders: BTreeMap::new(), begin: (base, configuration), committed: Vec::new() }
     }
 
-    /// The newest committed place.
+    /// The highest committed index.
     pub(crate) fn committed(&self) -> u64 {
         self.begin.0.index.0 + self.committed.len() as u64
     }
@@ -68,7 +69,7 @@ impl History {
         self.committed.iter().filter(|(entry, _)| entry.kind == EntryKind::ConfChange).count()
     }
 
-    /// The members as of a place.
+    /// The configuration as of `index`.
     pub(crate) fn configuration(&self, index: Index) -> Configuration {
         let mut configuration = self.begin.1.clone();
         let applied = self.committed.iter().filter(|(entry, _)| entry.index <= index);
@@ -78,12 +79,12 @@ impl History {
         configuration
     }
 
-    /// Whether this is a committed place.
+    /// Whether this position is committed.
     pub(crate) fn has(&self, mark: LogPosition) -> bool {
         mark == self.begin.0 || self.committed.iter().any(|(entry, _)| entry.mark() == mark)
     }
 
-    /// Looks at a member after its step. Returns the first promise that is broken.
+    /// Checks a member after its step. Returns the first violated invariant.
     pub(crate) fn note<'a>(
         &mut self,
         raft: &Raft,
@@ -113,7 +114,7 @@ impl History {
         if leader != raft.id() {
             return Err(Promise::ElectionSafety);
         }
-        // A leader of an older term may be elected late; it need not know what later terms committed.
+        // A leader of an older term may be elected late, and need not have what later terms committed.
         let earlier = self.committed.iter().filter(|(_, term)| *term < raft.term());
         for (entry, _) in earlier.filter(|(entry, _)| raft.log().base().index < entry.index) {
             if raft.log().entry(entry.index) != Some(entry) {
@@ -124,7 +125,7 @@ impl History {
     }
 }
 
-/// Looks at all members together.
+/// Checks log matching for every pair of members.
 pub(crate) fn survey<'a>(members: impl Iterator<Item = &'a Member> + Clone) -> Result<(), Promise> {
     for (at, one) in members.clone().enumerate() {
         for other in members.clone().skip(at + 1) {
@@ -134,7 +135,7 @@ pub(crate) fn survey<'a>(members: impl Iterator<Item = &'a Member> + Clone) -> R
     Ok(())
 }
 
-/// What an entry does to the members: the first byte says how, the second whom.
+/// Decodes a configuration change: the first byte is the kind, and the second the member ID.
 pub(crate) fn change_of(entry: &Entry) -> Option<Change> {
     let (EntryKind::ConfChange, [kind, id]) = (entry.kind, entry.payload.as_ref()) else { return None };
     let member = MemberId(u64::from(*id));
@@ -145,7 +146,7 @@ pub(crate) fn change_of(entry: &Entry) -> Option<Change> {
     })
 }
 
-/// How an entry says so.
+/// Encodes a configuration change as an entry payload.
 pub(crate) fn payload_of(change: Change) -> Vec<u8> {
     let (kind, member) = match change {
         Change::AddVoter(member) => (b'+', member),

@@ -1,4 +1,4 @@
-//! What a member's effects do to the world around it, and what is looked at when they do.
+//! Executes a member's effects in the model, and checks invariants as it does.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use detcd_core::raft::{Cause, Effect, Entry, EntryKind, Input, LogPosition, Mess
 use super::promise::{Promise, change_of, survey};
 use super::world::{Member, Pace, Packet, World, id_of, place_of};
 
-/// Work of the state machine.
+/// A task for the state machine.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub(super) enum Task {
     Apply(Vec<Entry>),
@@ -95,14 +95,14 @@ impl World {
         }
     }
 
-    /// Some messages say what must be true when they leave.
+    /// Checks the conditions that must hold when certain messages are sent.
     fn judge_message(&mut self, at: usize, to: MemberId, message: &Message) {
         let raft = &self.members[at].raft;
         match message {
             Message::AppendAccepted { index, .. } if self.members[at].disk.last() < *index => {
                 self.broken.get_or_insert(Promise::AcknowledgedIsDurable);
             }
-            // A leader that retires has no time to wait for its transferee.
+            // A leader that is stepping down does not wait for its transferee to catch up.
             Message::TimeoutNow { .. }
                 if raft.is_leader() && self.members[place_of(to)].disk.last() < raft.last().index =>
             {

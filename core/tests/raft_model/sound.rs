@@ -1,4 +1,4 @@
-//! The engine keeps its promises in every state of these models, and the models get where they are meant to get.
+//! Checks that the invariants hold in every state of these models, and that each model reaches its intended states.
 
 use detcd_core::raft::Change;
 use stateright::{Checker, Model};
@@ -6,7 +6,7 @@ use stateright::{Checker, Model};
 use super::starts;
 use super::world::{Bounds, CHANGED, CLIENT_ENTRY, Cluster, INHERITED, INSTALLED, KEPT, LATER_LEADER, id_of};
 
-/// Walks all states of a model. Each name in `reached` is something that must happen in at least one of them.
+/// Explores all states of a model. Each property in `reached` must hold in at least one of them.
 fn keeps_its_promises(cluster: Cluster, reached: &[&'static str]) {
     let begin = std::time::Instant::now();
     let bounds = cluster.bounds;

@@ -1,4 +1,4 @@
-//! Where the models begin: an empty cluster, or one with a past that the paper draws.
+//! The initial states of the models: an empty cluster, or one with a history such as those in the Raft paper's figures.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use detcd_tests::disk::first_life;
 use super::promise::payload_of;
 use super::world::{Bounds, Cluster, Pace, Prelude, Scope, id_of};
 
-/// Members with nothing on their disks.
+/// Members with empty disks.
 pub(crate) fn empty(members: usize, bounds: Bounds) -> Cluster {
     Cluster {
         config: config(),
@@ -24,12 +24,12 @@ pub(crate) fn empty(members: usize, bounds: Bounds) -> Cluster {
     }
 }
 
-/// Members of whom the first leads, its first entry committed.
+/// A cluster in which the first member is the leader and its first entry is committed.
 pub(crate) fn led(members: usize, bounds: Bounds) -> Cluster {
     Cluster { prelude: Prelude::Led, ..empty(members, bounds) }
 }
 
-/// Two voters and a learner, member 3; the first leads.
+/// Two voters and a learner (member 3). The first member is the leader.
 pub(crate) fn with_learner(bounds: Bounds) -> Cluster {
     let mut cluster = led(3, bounds);
     let listens = BTreeSet::from([id_of(2)]);
@@ -39,19 +39,20 @@ pub(crate) fn with_learner(bounds: Bounds) -> Cluster {
     cluster
 }
 
-/// A sole voter with a store and no older log, and a member that knows nobody.
+/// A sole voter with a snapshot and no older log, and a new member with an empty configuration.
 pub(crate) fn joining(bounds: Bounds) -> Cluster {
     let disks = vec![with_store(voters(1)), first_life(Configuration::default())];
     Cluster { disks, plan: vec![Change::AddVoter(id_of(1))], ..led(1, bounds) }
 }
 
-/// Three voters, of whom the last one lacks what the others have only as a store.
+/// Three voters. The last one lacks an entry that the others have only in a snapshot.
 pub(crate) fn behind(bounds: Bounds) -> Cluster {
     let disks = vec![with_store(voters(3)), with_store(voters(3)), first_life(voters(3))];
     Cluster { disks, ..empty(3, bounds) }
 }
 
-/// The first of three voters led two changes through, until it was alone; the second one does not know how far they went.
+/// The first of three voters committed two removals that left it alone. The second has the entries, but does not know
+/// that they are committed.
 pub(crate) fn two_changes(bounds: Bounds) -> Cluster {
     let mut cluster = with_past(&[(1, Some(0), &[1]), (1, Some(0), &[1]), (1, Some(0), &[1])], bounds);
     for restored in &mut cluster.disks[..2] {
@@ -65,19 +66,19 @@ pub(crate) fn two_changes(bounds: Bounds) -> Cluster {
     cluster
 }
 
-/// A disk whose log begins behind entry 1.
+/// A disk whose log starts after entry 1.
 fn with_store(configuration: Configuration) -> Restored {
     let base = LogPosition::new(Index(1), Term(1));
     let hard_state = HardState { term: Term(1), vote: None, commit: base.index };
     Restored { hard_state, base, applied: base.index, ..first_life(configuration) }
 }
 
-/// Logs in the manner of the paper's figure 7: a tail that is missing, one that is foreign.
+/// Logs like those in the paper's figure 7: one with a missing tail, and one with a conflicting tail.
 pub(crate) fn figure_7(bounds: Bounds) -> Cluster {
     with_past(&[(4, Some(0), &[1, 1, 4]), (3, None, &[1, 2, 2, 3]), (4, None, &[1])], bounds)
 }
 
-/// Members with logs given by their entries' terms, at these terms and votes.
+/// Members with the given term, vote and log. A log is given as the terms of its entries.
 fn with_past(past: &[(u64, Option<usize>, &[u64])], bounds: Bounds) -> Cluster {
     let disks = past.iter().map(|(term, vote, terms)| Restored {
         hard_state: HardState { term: Term(*term), vote: vote.map(id_of), commit: Index::ZERO },
@@ -96,10 +97,11 @@ fn with_past(past: &[(u64, Option<usize>, &[u64])], bounds: Bounds) -> Cluster {
     }
 }
 
-/// The cluster of the paper's figure 8, at (b): member 1 led term 2, member 3 was elected in term 3 by itself and member 2.
+/// The cluster of the paper's figure 8 at (b): member 1 led term 2, and member 3 was elected in term 3 by itself and
+/// member 2.
 pub(crate) fn figure_8(bounds: Bounds) -> Cluster {
     let mut cluster = with_past(&[(3, None, &[1, 2]), (3, Some(2), &[1]), (3, Some(2), &[1, 3])], bounds);
-    // One entry in each message, so that a copy can arrive without the next.
+    // One entry per message, so that an entry can be replicated without the next one.
     cluster.config.limits.append_bytes_max = 1;
     cluster
 }
@@ -117,7 +119,7 @@ fn log(terms: &[u64]) -> Vec<Entry> {
         term: Term(term),
         index: Index(index),
         kind: EntryKind::Normal,
-        // Different leaders wrote different things.
+        // Entries of different terms have different payloads.
         payload: Bytes::from(vec![b'a' + u8::try_from(term).unwrap()]),
     };
     (1..).zip(terms).map(entry).collect()

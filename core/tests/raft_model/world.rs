@@ -1,4 +1,4 @@
-//! A cluster as one state, and everything that may happen to it as actions.
+//! The model's state, which is a whole cluster, and its actions.
 
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -15,20 +15,20 @@ use stateright::{Model, Property};
 use super::promise::{History, Promise, payload_of};
 use super::shell::Task;
 
-/// Every promise is kept.
+/// No invariant is violated.
 pub(crate) const KEPT: &str = "every promise is kept";
 /// Two terms had leaders.
 pub(crate) const LATER_LEADER: &str = "a later leader";
-/// Something a client wrote is committed.
+/// A client's entry is committed.
 pub(crate) const CLIENT_ENTRY: &str = "a client's entry is committed";
 /// Every change of the plan is committed.
 pub(crate) const CHANGED: &str = "the membership changed as planned";
-/// A store took another one's place.
+/// A snapshot was installed.
 pub(crate) const INSTALLED: &str = "a snapshot is installed";
-/// Somebody campaigned on request.
+/// A transferee campaigned.
 pub(crate) const INHERITED: &str = "a transferee leads";
 
-/// How often each thing may happen. What has no bound here is bounded by what causes it.
+/// How often each action may occur. Other actions are bounded by the ones that cause them.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, PartialEq)]
 pub(crate) struct Bounds {
     pub(crate) elections: u8,
@@ -44,52 +44,50 @@ pub(crate) struct Bounds {
     pub(crate) losses: u8,
 }
 
-/// Where a model begins and how far it goes.
+/// A model's initial state and bounds.
 #[derive(Clone, Debug)]
 pub(crate) struct Cluster {
     pub(crate) config: Config,
     pub(crate) disks: Vec<Restored>,
     pub(crate) bounds: Bounds,
-    /// Member 1 leads, and all is quiet, before the first state.
+    /// Whether member 1 is already the leader of a quiescent cluster in the first state.
     pub(crate) prelude: Prelude,
     pub(crate) scope: Scope,
     pub(crate) pace: Pace,
-    /// Members that never hear each other.
+    /// Two members that are permanently partitioned from each other.
     pub(crate) apart: Option<(usize, usize)>,
-    /// The changes of the membership, in their order.
+    /// The membership changes to propose, in order.
     pub(crate) plan: Vec<Change>,
 }
 
 /// What happened before the first state.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Prelude {
-    /// Everyone has just started.
+    /// All members have just started.
     Started,
     /// Member 1 has been elected and its first entry is committed everywhere.
     Led,
 }
 
-/// When the state machine does what it is asked to do.
+/// When the state machine executes its tasks.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub(crate) enum Pace {
-    /// At once.
     Prompt,
-    /// At any time later.
+    /// At any later time.
     Slow,
 }
 
-/// Which messages are not always lost.
+/// Which messages can be delivered. All others are lost.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub(crate) enum Scope {
-    /// All.
     All,
-    /// Those about votes.
+    /// Only vote messages.
     Votes,
-    /// All but appends without entries, which only hurry things.
+    /// All but empty appends, which only speed things up.
     Substance,
 }
 
-/// A message under way.
+/// An in-flight message.
 #[derive(Clone, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub(crate) struct Packet {
     pub(super) from: MemberId,
@@ -97,16 +95,15 @@ pub(crate) struct Packet {
     pub(super) message: Message,
 }
 
-/// One member.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub(crate) struct Member {
     pub(crate) raft: Raft,
     pub(crate) disk: Disk,
-    /// What the state machine has not done yet.
+    /// The state machine's pending task.
     pub(super) task: Option<Task>,
 }
 
-/// One state.
+/// One state of the model.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub(crate) struct World {
     pub(super) members: Vec<Arc<Member>>,
@@ -120,43 +117,43 @@ pub(crate) struct World {
     apart: Option<(usize, usize)>,
 }
 
-/// What has happened at least once.
+/// Events that have occurred at least once.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, PartialEq)]
 pub(crate) struct Seen {
     pub(super) installed: bool,
     pub(super) inherited: bool,
 }
 
-/// One thing that happens.
+/// One transition of the model.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub(crate) enum Action {
     /// A message arrives.
     Deliver(Arc<Packet>),
-    /// A message arrives and will arrive again.
+    /// A message arrives, and a duplicate stays in flight.
     Repeat(Arc<Packet>),
-    /// The oldest write of a member reaches its disk.
+    /// A member's oldest in-flight write becomes durable.
     Persist(usize),
-    /// Power cut; so many writes under way survive. Then a restart.
+    /// A power failure, which this many in-flight writes survive, followed by a restart.
     Crash(usize, usize),
-    /// A member's patience ends.
+    /// A member's election timeout expires.
     Elect(usize),
     /// A leader's heartbeat is due.
     Beat(usize),
-    /// A leader looks for its quorum.
+    /// A leader checks its quorum.
     Doubt(usize),
     /// A client proposes to a leader.
     Propose(usize),
     /// A client reads from a leader.
     Read(usize),
-    /// An operator wants the next change of the plan.
+    /// An operator proposes the next planned membership change.
     Change(usize),
-    /// An operator wants another leader.
+    /// An operator requests a leadership transfer.
     Transfer(usize, MemberId),
-    /// A member forgets what it has applied.
+    /// A member trims its log up to the applied index.
     Trim(usize),
-    /// A snapshot is known to be lost.
+    /// A snapshot transfer is reported as failed.
     Lose(usize, MemberId),
-    /// The state machine does what it was asked to do.
+    /// The state machine executes its pending task.
     Work(usize),
 }
 
@@ -274,7 +271,7 @@ impl Model for Cluster {
             }
             Action::Read(at) => {
                 world.left.reads -= 1;
-                // The ticket says what the answer must include.
+                // The ticket carries the index that the read must include.
                 let ticket = Ticket(world.history.committed());
                 world.step(at, Input::ReadAsked { ticket });
             }
@@ -386,7 +383,8 @@ impl World {
         self.perform(at, effects);
     }
 
-    /// One input and all that follows from it at once: a batch is applied, a lease is over, a lone commit index is written.
+    /// Processes one input and its immediate consequences: applying a batch, expiring a leader lease, and persisting a
+    /// commit-only write.
     pub(super) fn step(&mut self, at: usize, input: Input) {
         if self.broken.is_some() {
             return;
@@ -401,7 +399,7 @@ impl World {
         self.perform(at, effects);
     }
 
-    /// A member wins an election without any trouble.
+    /// Elects a member without any faults.
     fn lead(&mut self, at: usize) {
         self.step(at, Input::Expired(Timer::Election));
         loop {
@@ -418,8 +416,8 @@ impl World {
         assert!(self.members[at].raft.is_leader());
     }
 
-    /// Forgets the messages that can change nothing any more, whatever happens: the disk does not go back to an older term,
-    /// and a role that ended in a term does not come back in it.
+    /// Drops messages that can no longer have any effect: the durable term never decreases, and a role that ended in a
+    /// term does not return in that term.
     fn forget_the_past(&mut self) {
         let (members, scope, apart) = (&self.members, self.scope, self.apart);
         self.wire.retain(|packet| {

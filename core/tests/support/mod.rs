@@ -1,4 +1,4 @@
-//! The requests to try on the store of `detcd_tests`, few of them sensible.
+//! Proptest strategies for requests against the `detcd_tests` store, including many edge cases.
 #![allow(dead_code, reason = "every test file uses its own part")]
 
 use bytes::Bytes;
@@ -10,12 +10,12 @@ use detcd_core::ids::LeaseId;
 use detcd_tests::apply::store::bytes;
 use proptest::prelude::*;
 
-/// Few keys, so that requests meet; prefixes of each other, and one that is not text.
+/// A small set of keys, so that requests collide. Some are prefixes of others, and some are not printable.
 pub(crate) fn any_key() -> impl Strategy<Value = Bytes> {
     prop::sample::select(vec!["a", "b", "c", "ba", "b\0", "bb", "\u{7f}", "\0"]).prop_map(bytes)
 }
 
-/// The end of one key, of everything, or a key, often inverted.
+/// A range end for a single key, for an open range, or an explicit key, which often inverts the range.
 pub(crate) fn any_range_end() -> impl Strategy<Value = Bytes> {
     prop_oneof![2 => Just(Bytes::new()), 2 => Just(bytes("\0")), 3 => any_key()]
 }
@@ -24,7 +24,7 @@ pub(crate) fn any_value() -> impl Strategy<Value = Bytes> {
     prop::sample::select(vec!["", "x", "y", "xy"]).prop_map(bytes)
 }
 
-/// None, two that exist and one that does not.
+/// No lease, one of two existing leases, or a missing one.
 pub(crate) fn any_lease() -> impl Strategy<Value = LeaseId> {
     prop_oneof![9 => Just(0), 3 => Just(1), 3 => Just(-2), 1 => Just(9)].prop_map(LeaseId)
 }

@@ -1,4 +1,4 @@
-//! `detcdutl`: a member's files, while it does not run.
+//! Entry point of `detcdutl`, which works on the files of a stopped member.
 
 fn main() -> std::process::ExitCode {
     detcd_ctl::offline::cli::main()

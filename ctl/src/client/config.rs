@@ -1,4 +1,4 @@
-//! How a cluster is talked to: by which certificates, as whom, and within which limits.
+//! Client configuration: TLS, credentials, timeouts and message size limits.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ pub(crate) struct Config {
     pub(crate) tls: Tls,
     pub(crate) credentials: Credentials,
     pub(crate) limits: Limits,
-    /// Whether each connection and request is told on standard error.
+    /// Whether to log each connection and request to stderr.
     pub(crate) is_traced: bool,
 }
 
@@ -23,22 +23,22 @@ pub(crate) enum Credentials {
 
 #[derive(Args, Clone)]
 pub(crate) struct Limits {
-    /// How long one attempt to connect may take; 0 for any time.
+    /// Timeout of one connection attempt; 0 disables it.
     #[arg(long, default_value = "2s", value_parser = duration, value_name = "TIME")]
     dial_timeout: Duration,
-    /// How long a request may take. Without it 5s, but any time for txn, snapshot, user, role and questions about leases.
+    /// Request timeout. Defaults to 5s, except that txn, snapshot, user, role and lease queries wait indefinitely.
     #[arg(long, value_parser = duration, value_name = "TIME")]
     pub(crate) command_timeout: Option<Duration>,
-    /// The silence after which a member is pinged. Less than 10s counts as 10s, 0 as never.
+    /// Idle time before a keepalive ping is sent. Values below 10s are raised to 10s; 0 disables pings.
     #[arg(long, default_value = "2s", value_parser = duration, value_name = "TIME")]
     pub(super) keepalive_time: Duration,
-    /// How long the answer to a ping may take.
+    /// Timeout for the response to a keepalive ping.
     #[arg(long, default_value = "6s", value_parser = duration, value_name = "TIME")]
     pub(super) keepalive_timeout: Duration,
-    /// The largest request that is sent; 0 for 2 MiB.
+    /// Maximum size of a request; 0 means 2 MiB.
     #[arg(long, default_value_t = 0, value_name = "BYTES", value_parser = number::<usize>)]
     max_request_bytes: usize,
-    /// The largest response that is taken; 0 for 2 GiB.
+    /// Maximum size of a response; 0 means 2 GiB.
     #[arg(long, default_value_t = 0, value_name = "BYTES", value_parser = number::<usize>)]
     max_recv_bytes: usize,
 }

@@ -1,4 +1,6 @@
-//! One gRPC connection to a member that has answered. Messages are bytes here, so that all methods share one piece of code.
+//! A gRPC connection to one member that has responded.
+//!
+//! Messages are passed as encoded bytes, so that all RPC methods share one non-generic code path.
 
 use std::io;
 use std::time::Duration;
@@ -17,10 +19,10 @@ use super::Config;
 use super::endpoint::Endpoint;
 use super::error::{CallError, root_cause};
 
-/// gRPC's clients never ping more often, and members send away those that do.
+/// gRPC clients never ping more often than this, and members disconnect clients that do.
 const PING_PAUSE_LEAST: Duration = Duration::from_secs(10);
 
-/// A part of the text of a failure to connect, and the next step.
+/// Pairs of a substring of a connection error and the hint to show for it.
 const ADVICE: [(&str, &str); 8] = [
     ("refused", "is the member running, and is --endpoints right, with its port?"),
     ("No such file", "is the member running, and is the path of its socket right?"),
@@ -42,7 +44,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// The error says what to do.
+    /// Connects within `--dial-timeout`. The error message includes a hint.
     pub(super) async fn open(endpoint: &Endpoint, config: &Config) -> Result<Self, String> {
         let cause = match tokio::time::timeout(config.limits.dial(), Self::handshake(endpoint, config)).await {
             Ok(Ok(connection)) => return Ok(connection),
@@ -70,7 +72,8 @@ impl Connection {
         let scheme = if config.tls.is_used_for(endpoint) { "https" } else { "http" };
         let origin = format!("{scheme}://{}", endpoint.authority()).parse().map_err(io::Error::other)?;
         let connection = Self { sender, origin, receive_max: limits.receive_max() };
-        // The system takes connections for a process that hangs, too. A write that went there could not be sent elsewhere.
+        // The kernel accepts connections even for a hung process, so probe the member first. A write sent to a hung
+        // member could not be retried on another one.
         match connection.call("/grpc.health.v1.Health/Check", Request::new(only(Bytes::new()))).await {
             Ok(mut answer) => drop(answer.trailers().await),
             Err(CallError::Lost(cause)) => return Err(io::Error::other(cause)),
@@ -100,7 +103,7 @@ pub(super) fn only(message: Bytes) -> Messages {
     stream::iter([message]).boxed()
 }
 
-/// Passes messages on as they are.
+/// A pass-through codec for messages that are already encoded.
 struct Encoded;
 
 impl Codec for Encoded {

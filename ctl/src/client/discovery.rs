@@ -1,11 +1,11 @@
-//! Endpoints from the SRV records of a domain.
+//! Discovers client endpoints from the DNS SRV records of a domain.
 
 use detcd_server::resolv_conf::lookup_srv;
 use domain::resolv::stub::conf::ResolvConf;
 
 use crate::failure::{Exit, Outcome};
 
-/// Those with TLS come first. `suffix` tells several clusters of one domain apart.
+/// Returns TLS endpoints first. `suffix` distinguishes several clusters in one domain.
 pub(crate) async fn discover(conf: &ResolvConf, domain: &str, suffix: &str) -> Outcome<Vec<String>> {
     let suffix = if suffix.is_empty() { String::new() } else { format!("-{suffix}") };
     let (mut endpoints, mut causes) = (Vec::new(), Vec::new());

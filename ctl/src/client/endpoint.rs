@@ -1,4 +1,4 @@
-//! Where a member is, as people write it, and the socket to it.
+//! Parses endpoint addresses and opens TCP or Unix sockets to them.
 
 use std::io;
 use std::net::IpAddr;
@@ -9,7 +9,7 @@ use tokio::net::{TcpStream, UnixStream};
 
 use crate::failure::{Exit, Outcome};
 
-/// Of an address that names none, as in gRPC.
+/// Used when an address has no port, as in gRPC.
 const DEFAULT_PORT: u16 = 443;
 
 pub(super) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -18,10 +18,10 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
 
 #[derive(Clone, Debug)]
 pub(crate) struct Endpoint {
-    /// As it was given.
+    /// The endpoint as the user wrote it.
     pub(crate) name: String,
     address: Address,
-    /// What its scheme says of TLS, if anything.
+    /// Whether the scheme requires or excludes TLS; `None` if it does neither.
     pub(super) is_secure: Option<bool>,
 }
 
@@ -50,7 +50,7 @@ impl Endpoint {
         Ok(Self { name: name.to_owned(), address, is_secure })
     }
 
-    /// What its certificate must name. Of a socket in the file system that is, as in etcd, the file's name.
+    /// The name that the server certificate must match. For a Unix socket this is the file name, as in etcd.
     pub(super) fn host(&self) -> &str {
         match &self.address {
             Address::Tcp(host, _) => host,
@@ -58,7 +58,7 @@ impl Endpoint {
         }
     }
 
-    /// For the head of a request.
+    /// The value of the `:authority` or `Host` request header.
     pub(super) fn authority(&self) -> String {
         match &self.address {
             Address::Tcp(host, port) if host.contains(':') => format!("[{host}]:{port}"),

@@ -1,4 +1,4 @@
-//! Why a request failed, in the words of etcd's client, and what to do about it.
+//! RPC errors, formatted like those of etcd's client, with hints for the user.
 
 use std::fmt;
 
@@ -10,15 +10,15 @@ use crate::failure::{Exit, Failure};
 
 #[derive(Debug)]
 pub(crate) enum CallError {
-    /// What a member said.
+    /// The member responded with an error status.
     Status(Status),
-    /// The connection broke under the request.
+    /// The connection broke while the request was in flight.
     Lost(String),
-    /// The time is over; with what stood in the way, if anything is known.
+    /// The request timed out. Holds the connection errors that caused it, if any are known.
     Deadline(Option<String>),
 }
 
-/// A part of an error's text, and the next step.
+/// Pairs of a substring of an error message and the hint to show for it.
 const HINTS: [(&str, &str); 17] = [
     ("user name is empty", "authentication is on: give --user NAME, or set ETCDCTL_USER"),
     ("permission denied", "see what the user may do: detcdctl user get NAME --detail"),
@@ -42,7 +42,7 @@ const HINTS: [(&str, &str); 17] = [
     ("corrupt cluster", "members hold different data: detcdctl alarm list names the one to replace"),
 ];
 
-/// The next step for each cause that a member reports beside `database space exceeded`.
+/// Hints for the causes that a member attaches to `database space exceeded`.
 const CAUSE_HINTS: [(&str, &str); 2] = [
     (
         status::CAUSE_DISK_FULL,
@@ -73,7 +73,7 @@ impl CallError {
         matches!(self, Self::Status(status) if status.message() == text)
     }
 
-    /// Whether another member, or a later moment, may do better.
+    /// Whether a retry, later or on another member, may succeed.
     pub(crate) fn is_transient(&self) -> bool {
         match self {
             Self::Status(status) => status.code() == Code::Unavailable,
@@ -86,7 +86,7 @@ impl CallError {
         matches!(self, Self::Status(status) if status.code() == Code::Unimplemented)
     }
 
-    /// With its gRPC code, as etcd's client tells it where it does not look for its own errors.
+    /// Formats the error with its gRPC code, as etcd's client does where it does not map statuses to its own errors.
     pub(crate) fn with_code(self) -> Failure {
         match &self {
             Self::Status(status) => Failure { message: coded(status), ..self.into() },
@@ -109,7 +109,7 @@ impl CallError {
 
 impl From<Status> for CallError {
     fn from(status: Status) -> Self {
-        // What a member says has no source; what the transport says has.
+        // Only transport errors have a source; a status sent by a member has none.
         if let Some(source) = std::error::Error::source(&status) {
             return Self::Lost(root_cause(source));
         }

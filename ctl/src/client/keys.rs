@@ -1,4 +1,4 @@
-//! Ranges of keys: where a prefix ends, and all keys of one, read in bounded pieces.
+//! Key range helpers: prefix ranges, and scans of a prefix in bounded chunks.
 
 use std::marker::PhantomData;
 
@@ -13,12 +13,12 @@ use super::error::CallError;
 use super::rpc::RANGE_STREAM;
 use super::{Client, Responses, encode};
 
-/// The smallest key; as the end of a range, no end.
+/// The smallest key. As a range end it means that the range is unbounded.
 pub(crate) const ZERO: Bytes = Bytes::from_static(b"\0");
-/// Keys that are asked for at once of an etcd that has no streams of ranges.
+/// Page size of a scan when the server does not implement RangeStream.
 const PAGE_KEYS: i64 = 1_000;
 
-/// The first key and the end of all keys that begin so.
+/// Returns the `key` and `range_end` that cover all keys with this prefix.
 pub(crate) fn prefix_range(prefix: &[u8]) -> (Bytes, Bytes) {
     let end = if let KeyRangeEnd::Before(end) = KeyRange::of_prefix(prefix).end { end } else { ZERO };
     (if prefix.is_empty() { ZERO } else { Bytes::copy_from_slice(prefix) }, end)
@@ -36,7 +36,7 @@ impl Client {
         Ok(Responses(self.open(RANGE_STREAM, Request::new(only(encode(request)))).await?, PhantomData))
     }
 
-    /// Shows all keys of a prefix as they are now. Answers that revision.
+    /// Visits all keys with the prefix at the current revision, and returns that revision.
     pub(crate) async fn scan(
         &self,
         prefix: &[u8],

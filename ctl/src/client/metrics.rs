@@ -1,4 +1,4 @@
-//! A member's `/metrics`, and what its clock said with them.
+//! Fetches and parses a member's `/metrics`, and estimates its clock offset from the `Date` header.
 
 use std::error::Error;
 use std::time::SystemTime;
@@ -15,12 +15,12 @@ const BYTES_MAX: usize = 16 << 20;
 
 pub(crate) struct Metrics {
     pub(crate) text: String,
-    /// Seconds by which the member's clock is ahead of this one at least; below zero: behind.
+    /// A lower bound, in seconds, on how far the member's clock is ahead of the local one. Negative if it is behind.
     pub(crate) clock_offset: i64,
 }
 
 impl Client {
-    /// Of the first endpoint.
+    /// Fetches the metrics of the first endpoint.
     pub(crate) async fn metrics(&self) -> Outcome<Metrics> {
         let fetched = tokio::time::timeout(self.config.limits.command(), self.fetch_metrics()).await;
         fetched
@@ -47,12 +47,12 @@ impl Client {
 }
 
 impl Metrics {
-    /// Of a metric without labels.
+    /// Returns the value of a metric without labels.
     pub(crate) fn value(&self, name: &str) -> Option<f64> {
         self.text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
     }
 
-    /// Each sample of a metric, with what one of its labels says.
+    /// Returns each sample of a metric, paired with its value of `label`.
     pub(crate) fn by_label(&self, name: &str, label: &str) -> Vec<(&str, f64)> {
         let samples = self.text.lines().filter_map(|line| {
             let (labels, value) = line.strip_prefix(name)?.strip_prefix('{')?.rsplit_once("} ")?;

@@ -1,8 +1,11 @@
-//! The client: finds a member that answers, logs in, and asks again where that is safe.
+//! The etcd client: finds a responsive member, authenticates, and retries where that is safe.
 //!
-//! Invariant: a request that changes something is sent again only if a member has said that it did nothing.
+//! Invariant: a mutating request is retried only if a member has reported that it was not applied.
 //!
-//! Reading order: [`config`], [`endpoint`], [`tls`], [`connection`], [`rpc`], [`error`], this file. On top of it: [`keys`], [`watcher`], [`session`], [`metrics`].
+//! Reading order:
+//! - Transport: [`config`], [`endpoint`], [`tls`], [`connection`].
+//! - Requests: [`rpc`], [`error`], this file.
+//! - Built on the client: [`keys`], [`watcher`], [`session`], [`metrics`].
 
 pub(crate) mod config;
 mod connection;
@@ -42,25 +45,25 @@ use self::rpc::Rpc;
 use crate::failure::{Exit, Outcome};
 use crate::output::note;
 
-/// Between two attempts, and the head start of an endpoint before the next one.
+/// The delay between two attempts, and between the first connection attempts to successive endpoints.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 const ATTEMPTS_MAX: usize = 100;
-/// Who waits this long for a member, which is longer than most commands do, is told why.
+/// After waiting this long for a connection, the client prints the reason. This exceeds the default command timeout.
 const SILENCE_MAX: Duration = Duration::from_secs(6);
 
 pub(crate) struct Client {
     pub(crate) config: Rc<Config>,
-    /// At least one.
+    /// Never empty.
     pub(crate) endpoints: Vec<Endpoint>,
     connection: Mutex<Option<Connection>>,
-    /// The endpoint that the next search begins with.
+    /// Index of the endpoint to try first on the next connect.
     next: Cell<usize>,
     token: RefCell<Option<String>>,
-    /// Why each endpoint has failed in the search that is under way.
+    /// The latest error of each endpoint, by index, while the client is connecting.
     obstacles: RefCell<BTreeMap<usize, String>>,
 }
 
-/// What a member answers to one call.
+/// The response stream of one call.
 pub(crate) struct Responses<M>(Streaming<Bytes>, PhantomData<M>);
 
 impl<M: Message + Default> Responses<M> {
@@ -78,7 +81,7 @@ fn encode(message: &impl Message) -> Bytes {
 }
 
 impl Client {
-    /// Logs in, if there is a user. Otherwise the first request connects.
+    /// Authenticates if a user is configured. Otherwise the client connects lazily, on the first request.
     pub(crate) async fn new(config: Rc<Config>, endpoints: Vec<Endpoint>) -> Outcome<Self> {
         if endpoints.is_empty() {
             return Err(Exit::BAD_CONNECTION.because("at least one Endpoint is required in client config"));
@@ -90,17 +93,17 @@ impl Client {
         Ok(client)
     }
 
-    /// Of the first endpoint.
+    /// The name of the first endpoint.
     pub(crate) fn name(&self) -> &str {
         &self.endpoints[0].name
     }
 
-    /// Within `--command-timeout` or its default.
+    /// Sends a unary request, limited by `--command-timeout` or its default.
     pub(crate) async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, CallError> {
         self.within(Some(self.config.limits.command()), self.call_untimed(request)).await
     }
 
-    /// Within `--command-timeout` only if that was given: scripts count on these commands to wait for a member.
+    /// Applies `--command-timeout` only if it was set explicitly: scripts rely on these commands waiting for a member.
     pub(crate) async fn call_patiently<R: Rpc>(&self, request: R) -> Result<R::Response, CallError> {
         self.within(self.config.limits.command_timeout, self.call_untimed(request)).await
     }
@@ -109,12 +112,12 @@ impl Client {
         decode(Box::pin(self.unary(R::PATH, encode(&request), R::IS_REPEATABLE)).await?)
     }
 
-    /// For a write of which the caller knows that a second one does no harm.
+    /// Sends a write that the caller knows to be idempotent, so it is retried after transient errors.
     pub(crate) async fn call_idempotent<R: Rpc>(&self, request: R) -> Result<R::Response, CallError> {
         decode(Box::pin(self.unary(R::PATH, encode(&request), true)).await?)
     }
 
-    /// One request with many responses.
+    /// Starts a server-streaming call.
     pub(crate) async fn stream<R: Rpc>(&self, request: R) -> Result<Responses<R::Response>, CallError> {
         Ok(Responses(self.open(R::PATH, Request::new(only(encode(&request)))).await?, PhantomData))
     }
@@ -143,7 +146,8 @@ impl Client {
             };
             self.trace(|| format!("{path}: {error}"));
             if error.is(Rejected::AuthOldRevision) && path != pb::AuthenticateRequest::PATH {
-                // Every change of users or roles causes this again, also for a user that a certificate names.
+                // Every change to users or roles can cause this again, even for a user identified by a client
+                // certificate.
                 self.log_in().await?;
             } else if (error.is(Rejected::InvalidAuthToken) || error.is(Rejected::UserEmpty)) && logins_left > 0 {
                 logins_left -= 1;
@@ -206,13 +210,14 @@ impl Client {
         Ok(())
     }
 
-    /// Has the next request go to the next member, after a pause. Calls that are under way keep their connection.
+    /// Drops the connection and pauses, so that the next request goes to the next endpoint. In-flight calls keep their
+    /// connection.
     pub(crate) async fn move_on(&self) {
         self.connection.lock().await.take();
         sleep(RETRY_PAUSE).await;
     }
 
-    /// Waits until some member answers.
+    /// Returns the open connection, or waits until some member responds.
     async fn connection(&self) -> Connection {
         let mut current = self.connection.lock().await;
         if let Some(connection) = current.as_ref().filter(|connection| connection.is_open()) {

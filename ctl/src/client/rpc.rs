@@ -1,19 +1,19 @@
-//! The methods that the client calls, by their requests.
+//! Maps each request type to its gRPC method, response type and retry policy.
 
 use detcd_proto::detcdpb;
 use detcd_proto::etcdserverpb::*;
 
 use crate::output::json::Described;
 
-/// A request, which knows its method.
+/// A request type that identifies its gRPC method.
 pub(crate) trait Rpc: prost::Message + Sized {
     type Response: prost::Message + Default;
     const PATH: &'static str;
-    /// Whether it may be sent again when nobody knows what came of it.
+    /// Whether the request may be retried when its outcome is unknown.
     const IS_REPEATABLE: bool;
 }
 
-/// Takes a `RangeRequest`, too.
+/// This method also takes a `RangeRequest`, so it cannot have its own `Rpc` impl.
 pub(super) const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 
 const REPEATABLE: bool = true;

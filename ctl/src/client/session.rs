@@ -1,6 +1,7 @@
-//! A lease that is kept alive, and the place in a queue that hangs on it: what locks and elections are made of.
+//! Sessions for locks and elections: a lease that is kept alive, and a queue key attached to it.
 //!
-//! The keys are those of etcd's clients and of the Lock service, so all of them exclude each other. The client waits by itself: a member takes the place away from a call whose connection breaks.
+//! The key layout is that of etcd's clients and the Lock service, so all of them exclude each other. The client does
+//! the waiting itself, because a member removes the queue key of a call whose connection breaks.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use super::keys::{prefix_range, revision};
 use super::watcher::Watcher;
 use crate::failure::{Exit, Outcome};
 
-/// Renews a lease, and shows each answer. Returns once it is gone, or may be.
+/// Renews a lease and passes each response to `renewed`. Returns once the lease is gone or may have expired.
 pub(crate) async fn keep_alive(
     client: &Client,
     id: i64,
@@ -26,7 +27,7 @@ pub(crate) async fn keep_alive(
 ) -> Outcome {
     let mut end = Instant::now() + ttl;
     loop {
-        // The member counts from some moment after this one.
+        // The member restarts the TTL after this instant, so the local expiry estimate is conservative.
         let asked = Instant::now();
         let Ok(answer) = timeout_at(end, renew(client, id, ttl / 3)).await else { return Ok(()) };
         let Some(answer) = answer? else { continue };
@@ -40,7 +41,7 @@ pub(crate) async fn keep_alive(
     }
 }
 
-/// `None`: another member is to be asked.
+/// Returns `None` if the caller should retry on another member.
 async fn renew(client: &Client, id: i64, patience: Duration) -> Outcome<Option<pb::LeaseKeepAliveResponse>> {
     match timeout(patience, client.call_untimed(pb::LeaseKeepAliveRequest { id })).await {
         Ok(Ok(answer)) => return Ok(Some(answer)),
@@ -62,12 +63,12 @@ impl<'a> Session<'a> {
         Ok(Self { client, lease: granted.id, ttl: Duration::from_secs(granted.ttl.unsigned_abs()) })
     }
 
-    /// Keeps the session alive for as long as it is awaited. Returns when it is lost.
+    /// Keeps the session alive while the future is polled. Returns when the session is lost.
     pub(crate) async fn keep_alive(&self) -> Outcome {
         keep_alive(self.client, self.lease, self.ttl, |_| Ok(())).await
     }
 
-    /// Waits until nobody is before this session in the queue of `name`. Answers its key as it is then.
+    /// Waits until this session is first in the queue for `name`. Returns its key as read at that point.
     pub(crate) async fn acquire(&self, name: &[u8], value: Bytes) -> Outcome<pb::RangeResponse> {
         let prefix = [name, b"/"].concat();
         let key = Bytes::from([&prefix, format!("{:x}", self.lease).as_bytes()].concat());
@@ -117,7 +118,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Gives up the lease, and the place with it.
+    /// Revokes the lease, which also deletes the queue key.
     pub(crate) async fn close(self) -> Outcome {
         match self.client.call(pb::LeaseRevokeRequest { id: self.lease }).await {
             Err(error) if !error.is(Rejected::LeaseNotFound) => Err(error.into()),

@@ -1,4 +1,4 @@
-//! The client's side of TLS. It takes the same files as a member does.
+//! Client-side TLS. It accepts the same certificate and key files as a member.
 
 use std::cell::OnceCell;
 use std::io;
@@ -19,9 +19,9 @@ use crate::failure::{Exit, Outcome};
 #[derive(Default, Eq, PartialEq)]
 pub(crate) struct TlsOptions {
     pub(crate) identity: Option<KeyFiles>,
-    /// `None`: those whom the system trusts.
+    /// The CA bundle; `None` uses the system's trust store.
     pub(crate) trusted: Option<PathBuf>,
-    /// What certificates must name in place of the endpoint's host.
+    /// The name to verify in server certificates instead of the endpoint's host.
     pub(crate) server_name: Option<String>,
     pub(crate) is_required: bool,
     pub(crate) skips_verification: bool,
@@ -29,7 +29,7 @@ pub(crate) struct TlsOptions {
 
 pub(crate) struct Tls {
     options: TlsOptions,
-    /// Made when it is needed: the system's authorities take longer to read than a put takes.
+    /// Built lazily: loading the system CAs takes longer than a put.
     config: OnceCell<ClientConfig>,
 }
 
@@ -59,7 +59,7 @@ impl Tls {
         Ok(self.config.get_or_init(|| config))
     }
 
-    /// A socket on which `protocol` can be spoken, by TLS where that is used.
+    /// Opens a socket to the endpoint. With TLS, `protocol` is offered through ALPN.
     pub(super) async fn open(&self, endpoint: &Endpoint, protocol: &str) -> io::Result<Box<dyn Socket>> {
         let socket = endpoint.open().await?;
         if !self.is_used_for(endpoint) {

@@ -1,4 +1,4 @@
-//! A watcher that outlives connections and members: it goes on behind the last revision that it has told.
+//! A watcher that survives connection loss and member failure by resuming after the last delivered revision.
 
 use std::marker::PhantomData;
 
@@ -21,9 +21,9 @@ pub(crate) struct Watcher<'a> {
     client: &'a Client,
     request: pb::WatchCreateRequest,
     responses: Option<Responses<pb::WatchResponse>>,
-    /// If so, its token may be over by now.
+    /// After a failure the auth token may have expired, so reopening the stream authenticates again.
     has_failed: bool,
-    /// Each change of it asks the member how far the watcher is.
+    /// Each change on this channel sends a progress request to the member.
     progress: Option<watch::Receiver<()>>,
 }
 
@@ -34,7 +34,7 @@ impl<'a> Watcher<'a> {
 
     pub(crate) fn of_prefix(client: &'a Client, prefix: &[u8], start_revision: i64) -> Self {
         let (key, range_end) = prefix_range(prefix);
-        // With reports of progress a quiet watcher does not resume from before a compaction.
+        // Progress notifications advance the resume revision, so an idle watcher does not resume at a compacted one.
         Self::new(
             client,
             pb::WatchCreateRequest { key, range_end, start_revision, progress_notify: true, ..Default::default() },
@@ -45,7 +45,7 @@ impl<'a> Watcher<'a> {
         Self { progress: Some(progress), ..self }
     }
 
-    /// The next response but that of its creation. After an error it may be asked again.
+    /// Returns the next response, skipping the creation acknowledgement. May be called again after an error.
     pub(crate) async fn next(&mut self) -> Result<pb::WatchResponse, CallError> {
         loop {
             match self.receive().await {
@@ -73,7 +73,7 @@ impl<'a> Watcher<'a> {
         }
     }
 
-    /// The next changes, however long the cluster has no leader. The watcher's end is an error.
+    /// Returns the next events, retrying for as long as the cluster has no leader. Cancellation is an error.
     pub(crate) async fn events(&mut self) -> Result<Vec<detcd_proto::mvccpb::Event>, CallError> {
         loop {
             match self.next().await {
@@ -95,7 +95,7 @@ impl<'a> Watcher<'a> {
             responses.next().await?.ok_or_else(|| CallError::Lost("the member ended the watch".to_owned()))?;
         let told = match response.events.last().and_then(|event| event.kv.as_ref()) {
             Some(last) => last.mod_revision,
-            // The past is still to come.
+            // Historical events are still to come, so the header revision is not a valid resume point.
             None if response.created && self.request.start_revision != 0 => return Ok(response),
             None => revision(response.header),
         };
@@ -114,7 +114,7 @@ impl<'a> Watcher<'a> {
             .chain(stream::pending())
             .map(|request| encode(&pb::WatchRequest { request_union: Some(request) }));
         let mut request = Request::new(requests.boxed());
-        // A member that is cut off would stay silent for ever.
+        // Without this, a watch on a partitioned member would stay silent forever.
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
         Ok(Responses(self.client.open(pb::WatchRequest::PATH, request).await?, PhantomData))
     }

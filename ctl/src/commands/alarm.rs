@@ -1,4 +1,4 @@
-//! `alarm`.
+//! The `alarm` command.
 
 use clap::Subcommand;
 use detcd_proto::etcdserverpb as pb;
@@ -7,12 +7,12 @@ use pb::alarm_request::AlarmAction;
 use super::Context;
 use crate::failure::Outcome;
 
-/// Alarms: a full store, or members that hold different data.
+/// Manages alarms, which report a full store or inconsistent members.
 #[derive(Subcommand)]
 pub(super) enum Alarm {
-    /// Lists the alarms that are raised.
+    /// Lists active alarms.
     List,
-    /// Takes all of them back.
+    /// Disarms all alarms.
     Disarm,
 }
 

@@ -1,4 +1,4 @@
-//! `auth`.
+//! The `auth` command.
 
 use clap::Subcommand;
 use detcd_core::reply::Rejected;
@@ -9,17 +9,17 @@ use crate::client::Client;
 use crate::failure::Outcome;
 use crate::output::print_line;
 
-/// The user and the role that may do everything.
+/// The name of both the superuser and its role.
 pub(super) const ROOT: &str = "root";
 
-/// Switches authentication on and off.
+/// Enables or disables authentication.
 #[derive(Subcommand)]
 pub(super) enum Auth {
-    /// From now on clients may do only what their roles allow. Needs a user root, who gets the role root.
+    /// Enables authentication and role-based access control. Requires a root user, who is granted the root role.
     Enable,
-    /// From now on everybody may do everything.
+    /// Disables authentication, which gives every client full access.
     Disable,
-    /// Tells whether it is on.
+    /// Prints whether authentication is enabled.
     Status,
 }
 

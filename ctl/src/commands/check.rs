@@ -1,4 +1,4 @@
-//! `check`: etcdctl's two loads, with its sizes and its marks for passing.
+//! The `check` command: etcdctl's two load tests, with the same workload sizes and pass thresholds.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -18,24 +18,24 @@ use crate::failure::{Exit, Outcome};
 use crate::output::print_line;
 use crate::output::progress::Progress;
 
-/// So that the largest load stays below the usual limit of open files.
+/// Keeps the largest workload below the usual open file limit.
 const WRITERS_PER_CONNECTION: usize = 5;
 const PERF_SECONDS: u32 = 60;
 
-/// Puts load on the cluster, judges it, and deletes what it wrote.
+/// Runs a load test against the cluster, reports the result, and deletes the test keys.
 #[derive(Subcommand)]
 pub(super) enum Check {
-    /// Writes for a minute, at 150, 1000, 8000 or 15000 puts a second.
+    /// Writes for one minute at 150, 1000, 8000 or 15000 puts per second.
     Perf {
-        /// Where it writes. There must be no keys yet.
+        /// Prefix of the test keys. It must not contain any keys yet.
         #[arg(long, default_value = "/etcdctl-check-perf/")]
         prefix: String,
         #[command(flatten)]
         options: LoadOptions,
     },
-    /// Writes 10 MB, 100 MB, 1 GB or 3 GB, and tells how much memory the first endpoint took for it.
+    /// Writes 10 MB, 100 MB, 1 GB or 3 GB, and reports the memory growth of the first endpoint.
     Datascale {
-        /// Where it writes. There must be no keys yet.
+        /// Prefix of the test keys. It must not contain any keys yet.
         #[arg(long, default_value = "/etcdctl-check-datascale/")]
         prefix: String,
         #[command(flatten)]
@@ -45,13 +45,13 @@ pub(super) enum Check {
 
 #[derive(Args)]
 pub(super) struct LoadOptions {
-    /// The size: s, m, l or xl.
+    /// Workload size: s, m, l or xl.
     #[arg(long, default_value = "s")]
     load: String,
-    /// Afterwards compacts the history of all keys.
+    /// Compacts the history of all keys after the test.
     #[arg(long)]
     auto_compact: bool,
-    /// Afterwards defragments the endpoints.
+    /// Defragments the endpoints after the test.
     #[arg(long)]
     auto_defrag: bool,
 }
@@ -60,13 +60,13 @@ struct Load<'a> {
     prefix: &'a str,
     writers: usize,
     puts: u32,
-    /// The time over which they are spread, and after which they end; `None` for as fast as it goes.
+    /// The puts are paced over this duration and stop when it ends. `None` writes as fast as possible.
     time: Option<Duration>,
     key_bytes: usize,
     value: Bytes,
 }
 
-/// Of the puts that were done, in seconds.
+/// Latency statistics of the successful puts, in seconds, and error counts.
 #[derive(Default)]
 struct Results {
     count: f64,
@@ -176,7 +176,7 @@ impl Load<'_> {
             if let Some(time) = self.time {
                 sleep_until(began + time * number / self.puts).await;
             }
-            // Reversed, so that keys do not come in their order.
+            // Reverse the bits so that keys are not inserted in sorted order.
             let key = format!("{}{:-<width$x}", self.prefix, number.reverse_bits(), width = self.key_bytes).into();
             let asked = Instant::now();
             let done = client.call(pb::PutRequest { key, value: self.value.clone(), ..Default::default() }).await;

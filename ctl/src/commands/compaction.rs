@@ -1,4 +1,4 @@
-//! `compaction`.
+//! The `compaction` command.
 
 use clap::Args;
 use detcd_proto::etcdserverpb as pb;
@@ -7,12 +7,12 @@ use super::Context;
 use crate::failure::{Exit, Outcome};
 use crate::output::print_line;
 
-/// Gives up the history before a revision.
+/// Discards the key history before a revision.
 #[derive(Args)]
 pub(super) struct Compaction {
-    /// The oldest revision that can still be read afterwards.
+    /// The oldest revision that remains readable.
     revision: String,
-    /// Waits until the member has removed the old rows.
+    /// Waits until the member has physically removed the old revisions.
     #[arg(long)]
     physical: bool,
 }

@@ -1,4 +1,4 @@
-//! `defrag`.
+//! The `defrag` command.
 
 use std::time::Instant;
 
@@ -10,10 +10,10 @@ use crate::failure::{Exit, Failure, Outcome};
 use crate::output::progress::Progress;
 use crate::output::{print_line, text};
 
-/// Has members give back the room that compactions have freed, one after the other.
+/// Defragments members one at a time, to reclaim the disk space freed by compaction.
 #[derive(Args)]
 pub(super) struct Defrag {
-    /// All members of the cluster, not only the endpoints.
+    /// Uses all cluster members instead of only --endpoints.
     #[arg(long)]
     cluster: bool,
 }

@@ -1,4 +1,4 @@
-//! `del`.
+//! The `del` command.
 
 use std::time::Duration;
 
@@ -17,10 +17,10 @@ use crate::output::{Lines, note};
 pub(super) struct Del {
     #[command(flatten)]
     keys: KeyRange,
-    /// Also prints what was deleted.
+    /// Also prints the deleted keys and values.
     #[arg(long)]
     prev_kv: bool,
-    /// Two keys do mean the range between them: no warning, and no two seconds to interrupt.
+    /// Confirms that two keys mean a range, which skips the warning and the two-second delay.
     #[arg(long)]
     range: bool,
 }

@@ -1,4 +1,7 @@
-//! `diagnose`. It is needed most when something is broken, so it asks nothing that needs a leader, and notes what it cannot get.
+//! The `diagnose` command.
+//!
+//! It is needed most when the cluster is broken, so it sends no request that needs a leader, and it records what it
+//! could not collect.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,20 +20,20 @@ use crate::failure::{Exit, Outcome};
 use crate::new_file::NewFile;
 use crate::output::{json, note, print_line};
 
-/// Collects status, metrics, settings and the recent log of members in one archive, for a report.
+/// Collects the status, metrics, settings and recent logs of members into one archive for a bug report.
 ///
-/// It has no values, passwords or private keys. Logs may name keys, users and addresses.
+/// The archive contains no values, passwords or private keys. Logs may mention keys, users and addresses.
 #[derive(Args)]
 pub(super) struct Diagnose {
-    /// The archive.
+    /// Path of the archive to write.
     #[arg(default_value = "detcd-diagnose.tar.gz")]
     file: PathBuf,
-    /// All members of the cluster, not only the endpoints.
+    /// Uses all cluster members instead of only --endpoints.
     #[arg(long)]
     cluster: bool,
 }
 
-/// What one endpoint gave.
+/// The data collected from one endpoint.
 #[derive(Default)]
 struct Collected {
     files: Vec<(&'static str, String)>,

@@ -1,4 +1,4 @@
-//! `downgrade`.
+//! The `downgrade` command.
 
 use clap::Subcommand;
 use detcd_proto::etcdserverpb as pb;
@@ -7,14 +7,14 @@ use pb::downgrade_request::DowngradeAction;
 use super::Context;
 use crate::failure::{Exit, Outcome};
 
-/// Prepares the cluster for members of the version before its own.
+/// Prepares the cluster for a downgrade to the previous minor version.
 #[derive(Subcommand)]
 pub(super) enum Downgrade {
-    /// Tells whether the cluster can go down to a version, such as 3.6.
+    /// Checks whether the cluster can be downgraded to a version, such as 3.6.
     Validate { target: String },
-    /// Begins a downgrade to that version.
+    /// Starts a downgrade to the target version.
     Enable { target: String },
-    /// Calls it off.
+    /// Cancels a downgrade in progress.
     Cancel,
 }
 

@@ -1,4 +1,4 @@
-//! `elect`.
+//! The `elect` command.
 
 use bytes::Bytes;
 use clap::Args;
@@ -13,14 +13,14 @@ use crate::client::watcher::Watcher;
 use crate::command_line::Word;
 use crate::failure::{Exit, Outcome};
 
-/// Stands in an election and leads until Ctrl-C, or watches who leads.
+/// Campaigns in an election and holds leadership until Ctrl-C, or observes the election.
 #[derive(Args)]
 pub(super) struct Elect {
-    /// The election.
+    /// Name of the election.
     name: Word,
-    /// What others are told while this one leads.
+    /// The value that observers see while this candidate is the leader.
     proposal: Option<Word>,
-    /// Only prints each leader.
+    /// Observes the election and prints each leader, without campaigning.
     #[arg(short, long)]
     listen: bool,
 }
@@ -47,7 +47,8 @@ impl Elect {
     }
 }
 
-/// The leader is the oldest key of the election. All candidates are followed, so that no short reign is missed.
+/// Prints each new leader, which is the election's oldest key. Watches all candidates, so that even a brief leadership
+/// is reported.
 async fn observe(context: &Context, name: &Bytes) -> Outcome {
     let (client, prefix) = (context.client().await?, [name, &b"/"[..]].concat());
     let (key, range_end) = prefix_range(&prefix);
@@ -67,7 +68,7 @@ async fn observe(context: &Context, name: &Bytes) -> Outcome {
         for at_once in changes.chunk_by(|one, next| one.mod_revision == next.mod_revision) {
             let before = queue.first().cloned();
             queue.retain(|candidate| at_once.iter().all(|changed| changed.key != candidate.key));
-            // A key that was deleted has no version.
+            // A deleted key has version 0.
             queue.extend(at_once.iter().filter(|changed| changed.version > 0).cloned());
             queue.sort_by_key(|candidate| candidate.create_revision);
             if let Some(leader) = queue.first().filter(|leader| before.as_ref() != Some(leader)) {

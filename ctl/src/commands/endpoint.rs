@@ -1,4 +1,4 @@
-//! `endpoint`. All endpoints are asked at once, and printed in their order.
+//! The `endpoint` command. Endpoints are queried concurrently and printed in the order given.
 
 use std::time::Instant;
 
@@ -37,10 +37,10 @@ const STATUS_HEAD: [&str; 16] = [
     "downgrade enabled",
 ];
 
-/// The health and state of members, with what to do about it.
+/// Reports the health and status of members, with hints on fixing problems.
 #[derive(Args)]
 pub(super) struct Endpoints {
-    /// All members of the cluster, not only the endpoints.
+    /// Uses all cluster members instead of only --endpoints.
     #[arg(long, global = true)]
     cluster: bool,
     #[command(subcommand)]
@@ -49,17 +49,18 @@ pub(super) struct Endpoints {
 
 #[derive(Subcommand)]
 enum Question {
-    /// Tells whether each can serve a read that its cluster confirms, and has no alarm.
+    /// Checks that each endpoint can serve a linearizable read and has no alarm.
     Health,
-    /// Prints version, sizes and Raft's state. A terminal is also told what is wrong.
+    /// Prints version, database size and Raft state. On a terminal, also reports problems.
     Status {
-        /// Tells standard error in any case of members that lag, a full quota, slow disks, wrong clocks, and versions that differ.
+        /// Always reports problems on stderr: lagging members, a nearly full quota, slow disks, clock skew and version
+        /// mismatches.
         #[arg(long)]
         explain: bool,
     },
-    /// Prints the hash of each one's keys: equal revisions must have equal hashes.
+    /// Prints the hash of each endpoint's key history. Hashes at the same revision must match.
     Hashkv {
-        /// Up to this revision; 0 for the newest.
+        /// Hashes up to this revision; 0 means the latest.
         #[arg(long, default_value_t = 0, value_parser = number::<i64>)]
         rev: i64,
     },
@@ -105,7 +106,7 @@ impl Endpoints {
     }
 }
 
-/// The answers, and the last failure, which has been told.
+/// Queries all endpoints concurrently. Returns the responses and the last failure, which has already been printed.
 async fn ask_all<R: Rpc + Copy>(
     context: &Context,
     endpoints: &[Endpoint],
@@ -144,7 +145,7 @@ async fn health(context: &Context, endpoint: &Endpoint) -> Health {
         let (client, began) = (context.client_of(endpoint).await?, Instant::now());
         let read = client.call(pb::RangeRequest { key: "health".into(), ..Default::default() }).await;
         took = text::duration(began.elapsed());
-        // A refusal has been through the cluster as well.
+        // A permission error also proves that the read reached a quorum.
         if let Some(error) = read.err().filter(|error| !error.is(Rejected::PermissionDenied)) {
             return Err(error.into());
         }

@@ -1,4 +1,4 @@
-//! What an operator should know of the status and metrics of members, and what to do about it. It reads only what etcd tells, too.
+//! Detects problems in the status and metrics of members, and suggests fixes. It uses only data that etcd also exposes.
 
 use std::collections::BTreeSet;
 
@@ -9,19 +9,19 @@ use crate::client::metrics::Metrics;
 use crate::failure::Outcome;
 use crate::output::text;
 
-/// Entries by which members of a busy cluster differ anyway.
+/// The lag, in entries, that is normal between members of a busy cluster.
 const LAG_MAX: u64 = 1_000;
 const QUOTA_PERCENT_MAX: i64 = 80;
-/// Less free room is not worth a defragmentation.
+/// Less reclaimable space than this is not worth a defragmentation.
 const FREE_BYTES_LEAST: i64 = 100_000_000;
-/// The histogram's first bound above the 10 ms that 99 of 100 syncs should stay below.
+/// The first histogram bucket above 10 ms, the recommended p99 fsync latency.
 const SLOW_SYNC_SECONDS: &str = "0.016";
-/// A few slow syncs around a start say nothing.
+/// A few slow fsyncs around startup are not significant.
 const SLOW_SYNCS_LEAST: f64 = 5.0;
-/// The clock is told in whole seconds.
+/// The `Date` header has a resolution of one second.
 const CLOCK_SECONDS_MAX: i64 = 1;
 
-/// One member that has answered.
+/// The status and metrics of a member that responded.
 pub(super) struct Observed {
     pub(super) endpoint: String,
     pub(super) status: pb::StatusResponse,

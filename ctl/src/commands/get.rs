@@ -1,4 +1,4 @@
-//! `get`.
+//! The `get` command.
 
 use clap::Args;
 use detcd_proto::etcdserverpb as pb;
@@ -12,56 +12,56 @@ use crate::failure::{Exit, Outcome};
 use crate::output::fields::Fields;
 use crate::output::{Format, Printer};
 
-/// Reads a key, or a range of keys. A terminal is shown JSON and objects of Kubernetes readably.
+/// Reads a key or a range of keys. On a terminal, JSON and Kubernetes objects are pretty-printed.
 #[derive(Args)]
 pub(super) struct Get {
     #[command(flatten)]
     range: KeyRange,
     #[arg(hide = true)]
     extra: Vec<Word>,
-    /// l: linearizable, confirmed by the cluster. s: serializable, what the member has.
+    /// l: linearizable, confirmed by a quorum. s: serializable, served from the member's local state.
     #[arg(long, default_value = "l")]
     consistency: String,
-    /// ASCEND or DESCEND.
+    /// Sort order: ASCEND or DESCEND.
     #[arg(long)]
     order: Option<String>,
-    /// KEY, CREATE, MODIFY, VALUE or VERSION.
+    /// Sort target: KEY, CREATE, MODIFY, VALUE or VERSION.
     #[arg(long)]
     sort_by: Option<String>,
-    /// At most so many keys; 0 for all.
+    /// Maximum number of keys; 0 means no limit.
     #[arg(long, default_value_t = 0, value_parser = number::<i64>)]
     limit: i64,
-    /// The keys as they were at this revision; 0 for now.
+    /// Reads at this revision; 0 means the latest.
     #[arg(long, default_value_t = 0, value_parser = number::<i64>)]
     rev: i64,
-    /// Leaves the values out.
+    /// Prints only the keys.
     #[arg(long)]
     keys_only: bool,
-    /// Only counts the keys. Needs -w fields.
+    /// Prints only the number of keys. Requires -w fields.
     #[arg(long)]
     count_only: bool,
-    /// Leaves the keys out.
+    /// Prints only the values.
     #[arg(long)]
     print_value_only: bool,
     #[command(flatten)]
     revisions: Revisions,
-    /// Has the member send the range in pieces, which spares its memory.
+    /// Streams the range in chunks, which reduces the member's memory use.
     #[arg(long)]
     stream: bool,
 }
 
 #[derive(Args)]
 struct Revisions {
-    /// Only keys that were created at this revision or later.
+    /// Returns only keys created at or after this revision.
     #[arg(long, value_name = "REV", value_parser = number::<i64>)]
     min_create_rev: Option<i64>,
-    /// Only keys that were created at this revision or earlier.
+    /// Returns only keys created at or before this revision.
     #[arg(long, value_name = "REV", value_parser = number::<i64>)]
     max_create_rev: Option<i64>,
-    /// Only keys whose last change is at this revision or later.
+    /// Returns only keys last modified at or after this revision.
     #[arg(long, value_name = "REV", value_parser = number::<i64>)]
     min_mod_rev: Option<i64>,
-    /// Only keys whose last change is at this revision or earlier.
+    /// Returns only keys last modified at or before this revision.
     #[arg(long, value_name = "REV", value_parser = number::<i64>)]
     max_mod_rev: Option<i64>,
 }
@@ -128,7 +128,7 @@ impl Get {
             _ => return Err(bad("target", target, "write KEY, CREATE, MODIFY, VALUE or VERSION")),
         };
         let order = match (order.to_uppercase().as_str(), target) {
-            // Keys come in their order anyway, and a member that sorts reads all of them.
+            // Keys are already in ascending order, and an explicit sort makes the member read the whole range.
             ("", _) | ("ASCEND", SortTarget::Key) => SortOrder::None,
             ("ASCEND", _) => SortOrder::Ascend,
             ("DESCEND", _) => SortOrder::Descend,
@@ -159,7 +159,7 @@ async fn joined(client: &Client, request: &pb::RangeRequest) -> Outcome<pb::Rang
     while let Some(piece) = pieces.next().await? {
         let mut piece = piece.range_response.unwrap_or_default();
         whole.kvs.append(&mut piece.kvs);
-        // Only the last one has header and count.
+        // Only the last chunk carries the header and the count.
         whole = pb::RangeResponse { kvs: whole.kvs, ..piece };
     }
     Ok(whole)

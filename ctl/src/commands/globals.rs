@@ -1,4 +1,4 @@
-//! The flags of all commands, their variables, and what they come to.
+//! Global flags and their environment variables, and the command context built from them.
 
 use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
@@ -22,25 +22,25 @@ use crate::output::{Printer, note};
 
 #[derive(Args)]
 pub(super) struct Globals {
-    /// The members to ask, with commas between them.
+    /// Comma-separated list of member endpoints.
     #[arg(long, default_value = "127.0.0.1:2379", value_delimiter = ',')]
     endpoints: Vec<OsString>,
-    /// The format of the output: simple, fields, json, protobuf or table.
+    /// Output format: simple, fields, json, protobuf or table.
     #[arg(short, long, default_value = "simple", value_name = "FORMAT")]
     write_out: String,
-    /// Prints keys and values in hexadecimal; in fields and json, ids.
+    /// Prints keys and values in hexadecimal. With the fields and json formats, prints IDs in hexadecimal.
     #[arg(long)]
     hex: bool,
-    /// Prints to a terminal what a pipe would get: values as they are.
+    /// Prints values unmodified on a terminal, as for a pipe.
     #[arg(long)]
     raw: bool,
-    /// Who asks, as NAME or NAME:PASSWORD. A missing password is asked for.
+    /// User to authenticate as, NAME or NAME:PASSWORD. Prompts for the password if it is missing.
     #[arg(long = "user", value_name = "NAME")]
     login: Option<String>,
-    /// The password of --user, which is then only a name.
+    /// Password for --user, whose whole value is then taken as the name.
     #[arg(long)]
     password: Option<String>,
-    /// A token in place of user and password.
+    /// Authenticates with this token instead of a user and password.
     #[arg(long, value_name = "TOKEN")]
     auth_jwt_token: Option<String>,
     #[command(flatten)]
@@ -49,44 +49,44 @@ pub(super) struct Globals {
     discovery: Discovery,
     #[command(flatten)]
     limits: Limits,
-    /// Tells each connection and request on standard error.
+    /// Logs each connection and request to stderr.
     #[arg(long)]
     debug: bool,
 }
 
 #[derive(Args)]
 struct Security {
-    /// The authorities that sign the members' certificates. Without it, those of the system.
+    /// CA bundle for verifying server certificates. Defaults to the system's trust store.
     #[arg(long, value_name = "FILE")]
     cacert: Option<OsString>,
-    /// This client's certificate.
+    /// TLS client certificate.
     #[arg(long, value_name = "FILE")]
     cert: Option<OsString>,
-    /// The key of that certificate.
+    /// Private key of the client certificate.
     #[arg(long = "key", value_name = "FILE")]
     key_file: Option<OsString>,
-    /// With false, endpoints without a scheme get TLS even if no certificate is named.
+    /// If false, endpoints without a scheme use TLS even when no certificate is configured.
     #[arg(long, default_value = "true")]
     insecure_transport: bool,
-    /// Takes any certificate of a member, so anybody can pass for it.
+    /// Skips verification of server certificates, which allows anyone to impersonate a member.
     #[arg(long)]
     insecure_skip_tls_verify: bool,
 }
 
 #[derive(Args)]
 struct Discovery {
-    /// Takes the endpoints from the SRV records of this domain.
+    /// Discovers endpoints from the DNS SRV records of this domain.
     #[arg(short, long, value_name = "DOMAIN")]
     discovery_srv: Option<String>,
-    /// What stands behind _etcd-client in those records.
+    /// Suffix of the _etcd-client service name in the SRV records.
     #[arg(long, value_name = "NAME")]
     discovery_srv_name: Option<String>,
-    /// With false, only endpoints with TLS are taken from there, and their certificates must name the domain.
+    /// If false, uses only discovered TLS endpoints, and their certificates must be valid for the domain.
     #[arg(long, default_value = "true")]
     insecure_discovery: bool,
 }
 
-/// What every command works with.
+/// The output settings, client configuration and endpoints that every command uses.
 pub(super) struct Context {
     pub(super) printer: Printer,
     pub(super) config: Rc<Config>,
@@ -142,7 +142,7 @@ impl Context {
         Client::new(Rc::clone(&self.config), vec![endpoint.clone()]).await
     }
 
-    /// The same as [`Self::endpoints`] for who looks for trouble: it needs no leader, and has each member once.
+    /// Like [`Self::endpoints`], but for diagnostics: it needs no leader and returns one endpoint per member.
     pub(super) async fn members(&self, of_cluster: bool) -> Outcome<Vec<Endpoint>> {
         if !of_cluster {
             return self.endpoints(false).await;
@@ -151,9 +151,9 @@ impl Context {
         list.members.iter().filter_map(|member| member.client_ur_ls.first()).map(|url| Endpoint::parse(url)).collect()
     }
 
-    /// Those that were given, or all of their cluster.
+    /// Returns the configured endpoints or, with `of_cluster`, the client URLs of all members.
     pub(super) async fn endpoints(&self, of_cluster: bool) -> Outcome<Vec<Endpoint>> {
-        // Without any, the client says so.
+        // With no endpoints, fall through so that creating the client reports the error.
         if !of_cluster && !self.endpoints.is_empty() {
             return Ok(self.endpoints.clone());
         }
@@ -166,7 +166,7 @@ impl Context {
     }
 }
 
-/// Scripts write an empty text for what they do not use.
+/// Treats an empty string as unset, because scripts pass one for options they do not use.
 pub(super) fn given<T: AsRef<OsStr>>(text: Option<T>) -> Option<T> {
     text.filter(|text| !text.as_ref().is_empty())
 }
@@ -193,13 +193,13 @@ pub(super) fn credentials(user: Option<String>, password: Option<String>, prompt
     })
 }
 
-/// Lets a flag's variable count, unless it is empty.
+/// Binds a flag to its `ETCDCTL_` environment variable, unless the variable is unset or empty.
 pub(super) fn with_variable(flag: Arg) -> Arg {
     let name = format!("ETCDCTL_{}", flag.get_long().unwrap_or_default().to_uppercase().replace('-', "_"));
     if std::env::var_os(&name).is_none_or(|value| value.is_empty()) { flag } else { flag.env(&*name.leak()) }
 }
 
-/// Refuses a flag that is also given as a variable, and warns of variables that mean nothing.
+/// Rejects a flag that is also set through its environment variable, and warns about unknown variables.
 pub(super) fn check_variables(tool: &clap::Command, matches: &ArgMatches) -> Outcome {
     for (name, value) in std::env::vars_os().filter(|(_, value)| !value.is_empty()) {
         let Some(own) = name.to_str().and_then(|name| name.strip_prefix("ETCDCTL_")) else { continue };

@@ -1,4 +1,4 @@
-//! What commands read from standard input: lines, the words in them, values and passwords.
+//! Reads values, lines and passwords from stdin, and splits lines into arguments.
 
 use std::ffi::OsString;
 use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
@@ -11,10 +11,10 @@ use crate::failure::{Exit, Failure, Outcome};
 use crate::output::text::{ESCAPES, quoted};
 use crate::output::{note, print};
 
-/// Of a line or a value: far above what a member takes.
+/// Size limit of a line or value, far above any request size that a member accepts.
 const BYTES_MAX: usize = 256 << 20;
 
-/// All that there is.
+/// Reads stdin to EOF.
 pub(super) fn value() -> Outcome<Vec<u8>> {
     if io::stdin().is_terminal() {
         note("Type the value, and end it with Ctrl-D.");
@@ -24,7 +24,7 @@ pub(super) fn value() -> Outcome<Vec<u8>> {
     Ok(value)
 }
 
-/// Without its end, and without what an editor puts before a file. `None`: there is no more.
+/// Reads one line, without its line ending or a leading UTF-8 BOM. Returns `None` at EOF.
 pub(super) fn line() -> Outcome<Option<Vec<u8>>> {
     let mut line = Vec::new();
     if checked(io::stdin().lock().take(BYTES_MAX as u64).read_until(b'\n', &mut line))? == 0 {
@@ -65,14 +65,14 @@ pub(super) fn password(prompt: &str) -> Outcome<String> {
     print(b"\n").map(|()| password)
 }
 
-/// etcdctl drops these without a word, and scripts may have come to rely on it.
+/// Warns about extra arguments instead of failing: etcdctl ignores them silently, and scripts may rely on that.
 pub(super) fn warn_of_extra(words: &[Word]) {
     if let Some(Word(first)) = words.first() {
         note(format!("Warning: arguments from {} on are not used; put what has spaces in quotes", quoted(first)));
     }
 }
 
-/// A line as a command of its own. The error is the cause.
+/// Parses a line as a command. The error is the first paragraph of the parser's message.
 pub(super) fn parse<T: Parser>(line: &[u8]) -> Result<T, String> {
     let words = words(line).ok_or("a quote is not closed, or has an unknown escape")?;
     let matches = lenient(T::command()).no_binary_name(true).try_get_matches_from(words);
@@ -93,7 +93,7 @@ fn words(mut rest: &[u8]) -> Option<Vec<OsString>> {
     }
 }
 
-/// Takes a text in quotes off the front. Between double ones Go's escapes count.
+/// Consumes a quoted string from the front of `rest`. Go's escape sequences apply inside double quotes.
 pub(super) fn unquote(rest: &mut &[u8]) -> Option<Vec<u8>> {
     let quote = *rest.split_off_first().filter(|quote| b"\"'`".contains(quote))?;
     let mut text = Vec::new();

@@ -1,4 +1,4 @@
-//! The keys that `get`, `del` and permissions are about.
+//! The key range arguments shared by `get`, `del` and the permission commands.
 
 use bytes::Bytes;
 use clap::Args;
@@ -9,20 +9,20 @@ use crate::failure::{Exit, Outcome};
 
 #[derive(Args)]
 pub(super) struct KeyRange {
-    /// The key, or the first one of a range.
+    /// The key, or the start of a range.
     pub(super) key: Word,
-    /// The first key behind the range.
+    /// The exclusive end of the range.
     pub(super) range_end: Option<Word>,
-    /// All keys that begin with KEY.
+    /// Selects all keys with the prefix KEY.
     #[arg(long)]
     prefix: bool,
-    /// All keys from KEY on.
+    /// Selects all keys greater than or equal to KEY.
     #[arg(long)]
     from_key: bool,
 }
 
 impl KeyRange {
-    /// The key and the range's end, as requests have them.
+    /// Returns the `key` and `range_end` fields of a request.
     pub(super) fn resolve(&self) -> Outcome<(Bytes, Bytes)> {
         let key = self.key.0.clone();
         let conflict = match (self.prefix, self.from_key, &self.range_end) {

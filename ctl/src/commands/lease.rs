@@ -1,4 +1,4 @@
-//! `lease`.
+//! The `lease` command.
 
 use std::time::Duration;
 
@@ -16,34 +16,34 @@ use crate::output::fields::Fields;
 use crate::output::json::{self, Object};
 use crate::output::{Format, Printer, print_line, text};
 
-/// Leases: keys that go when nobody renews them.
+/// Manages leases. Keys attached to a lease are deleted when it expires.
 #[derive(Subcommand)]
 pub(super) enum Lease {
-    /// Makes a lease.
+    /// Creates a lease.
     Grant {
-        /// Seconds that it lives without a renewal.
+        /// Time to live, in seconds.
         ttl: i64,
     },
-    /// Ends a lease, and deletes its keys.
+    /// Revokes a lease and deletes its keys.
     Revoke {
         #[arg(value_parser = parse_id)]
         id: i64,
     },
-    /// Tells how long a lease still lives.
+    /// Prints the remaining TTL of a lease.
     Timetolive {
         #[arg(value_parser = parse_id)]
         id: i64,
-        /// Also lists its keys.
+        /// Also lists the attached keys.
         #[arg(long)]
         keys: bool,
     },
     /// Lists all leases.
     List,
-    /// Renews a lease again and again.
+    /// Keeps a lease alive by renewing it periodically.
     KeepAlive {
         #[arg(value_parser = parse_id)]
         id: i64,
-        /// Only once.
+        /// Renews the lease once and exits.
         #[arg(long)]
         once: bool,
     },
@@ -57,7 +57,7 @@ pub(super) fn parse_id(text: &str) -> Result<i64, &'static str> {
 impl Lease {
     pub(super) async fn run(self, context: &Context) -> Outcome {
         let (client, printer) = (context.client().await?, context.printer);
-        // etcdctl's code for all failures of these.
+        // etcdctl uses this exit code for every failure of these subcommands.
         let failed = |error: CallError| Exit::BAD_CONNECTION.instead(error);
         match self {
             Self::Grant { ttl } => {
@@ -102,7 +102,7 @@ async fn keep(client: &Client, printer: Printer, id: i64) -> Outcome {
     }
 }
 
-/// In the JSON of leases, the header's fields stand beside the others.
+/// In lease JSON output, the header's fields are flattened into the top-level object.
 fn flat(header: Option<pb::ResponseHeader>) -> Object {
     let pb::ResponseHeader { cluster_id, member_id, revision, raft_term } = header.unwrap_or_default();
     let all = [

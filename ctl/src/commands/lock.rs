@@ -1,4 +1,4 @@
-//! `lock`, and the waiting and holding that `elect` shares with it.
+//! The `lock` command, and the acquire-and-hold logic that it shares with `elect`.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
@@ -15,29 +15,30 @@ use crate::command_line::{Word, number};
 use crate::failure::{Exit, Outcome};
 use crate::output::{Printer, note};
 
-/// Seconds of a session for which none are given, as in etcd's client.
+/// The default session TTL in seconds, as in etcd's client.
 pub(super) const SESSION_TTL: i64 = 60;
 
-/// Waits for a lock, and holds it until Ctrl-C or while a program runs.
+/// Acquires a lock, and holds it until Ctrl-C or while a program runs.
 #[derive(Args)]
 pub(super) struct Lock {
-    /// The lock.
+    /// Name of the lock.
     name: Word,
-    /// Is run with ETCD_LOCK_KEY and ETCD_LOCK_REV; its exit code is passed on. Write -- before one with flags.
+    /// Program to run with ETCD_LOCK_KEY and ETCD_LOCK_REV set; its exit code is passed on. Put -- before a program
+    /// that takes flags.
     program: Vec<OsString>,
-    /// Seconds after which others get the lock if this process is lost.
+    /// Session TTL in seconds. If this process dies, the lock is released after this time.
     #[arg(long, default_value_t = 10, value_parser = number::<i64>)]
     ttl: i64,
 }
 
-/// A place that is to be first in its queue.
+/// A request to acquire a lock or win an election, and then to hold it.
 pub(super) struct Claim {
     pub(super) name: Bytes,
     pub(super) value: Bytes,
     pub(super) ttl: i64,
-    /// Runs meanwhile; without one the place is held until a signal comes.
+    /// Runs while the lock is held. If empty, the lock is held until a signal arrives.
     pub(super) program: Vec<OsString>,
-    /// What is said when the session ends first.
+    /// The error message for a session that expires early.
     pub(super) expired: &'static str,
 }
 
@@ -77,7 +78,7 @@ impl Claim {
             ("ETCD_LOCK_KEY", OsString::from_vec(own.kvs[0].key.to_vec())),
             ("ETCD_LOCK_REV", revision(own.header).to_string().into()),
         ];
-        // No signal frees the lock while the program runs.
+        // Signals do not release the lock while the program is running.
         let mut running = pin!(process::run(&self.program, &variables));
         tokio::select! {
             ended = &mut running => ended,

@@ -1,4 +1,4 @@
-//! `make-mirror`.
+//! The `make-mirror` command.
 
 use std::cell::Cell;
 use std::ffi::OsString;
@@ -25,22 +25,23 @@ use crate::failure::{Exit, Outcome};
 use crate::output::print_line;
 use crate::output::progress::Progress;
 
-/// Copies keys to another cluster, and then every change of them. Prints their number every 30 seconds.
+/// Copies keys to another cluster, then replicates their changes. Prints the number of mirrored writes every 30
+/// seconds.
 #[derive(Args)]
 pub(super) struct MakeMirror {
-    /// Only the keys that begin so.
+    /// Mirrors only keys with this prefix.
     #[arg(long, default_value = "", hide_default_value = true)]
     prefix: Word,
-    /// What stands in the place of the prefix at the destination.
+    /// Replaces the prefix with this one at the destination.
     #[arg(long, default_value = "", hide_default_value = true)]
     dest_prefix: Word,
-    /// Nothing stands in its place.
+    /// Strips the prefix at the destination.
     #[arg(long)]
     no_dest_prefix: bool,
-    /// Copies only the changes from this revision on.
+    /// Skips the initial copy and mirrors changes from this revision onward.
     #[arg(long, default_value_t = 0, value_parser = number::<i64>)]
     rev: i64,
-    /// The most changes in one transaction; 0 for all of a revision.
+    /// Maximum number of operations per transaction; 0 puts each revision in one transaction.
     #[arg(long, default_value_t = 128, value_parser = number::<usize>)]
     max_txn_ops: usize,
     #[command(flatten)]
@@ -49,24 +50,24 @@ pub(super) struct MakeMirror {
 
 #[derive(Args, Clone)]
 struct Destination {
-    /// An endpoint of the other cluster.
+    /// An endpoint of the destination cluster.
     destination: OsString,
-    /// As --cacert, for the destination.
+    /// Like --cacert, for the destination.
     #[arg(long, value_name = "FILE")]
     dest_cacert: Option<OsString>,
-    /// As --cert, for the destination.
+    /// Like --cert, for the destination.
     #[arg(long, value_name = "FILE")]
     dest_cert: Option<OsString>,
-    /// As --key, for the destination.
+    /// Like --key, for the destination.
     #[arg(long, value_name = "FILE")]
     dest_key: Option<OsString>,
-    /// As --insecure-transport, for the destination.
+    /// Like --insecure-transport, for the destination.
     #[arg(long, default_value = "true")]
     dest_insecure_transport: bool,
-    /// As --user, for the destination.
+    /// Like --user, for the destination.
     #[arg(long, value_name = "NAME")]
     dest_user: Option<String>,
-    /// As --password, for the destination.
+    /// Like --password, for the destination.
     #[arg(long, value_name = "PASSWORD")]
     dest_password: Option<String>,
 }
@@ -99,7 +100,8 @@ impl MakeMirror {
         }
     }
 
-    /// A write with an unknown fate ends the mirror: repeated, the first one could overtake what follows.
+    /// A write with an unknown outcome stops the mirror. If it were retried, the first attempt could be applied after
+    /// later writes.
     async fn mirror(&self, source: &Client, destination: &Client, count: &Cell<usize>) -> Outcome {
         let copy =
             async |kv: KeyValue| destination.call_untimed(self.put(&kv)).await.map(|_| count.set(count.get() + 1));
@@ -118,7 +120,7 @@ impl MakeMirror {
     }
 
     fn change(&self, kv: &KeyValue) -> pb::RequestOp {
-        // A key that was deleted has no version.
+        // A deleted key has version 0.
         let request = match kv.version {
             0 => {
                 Request::RequestDeleteRange(pb::DeleteRangeRequest { key: self.renamed(&kv.key), ..Default::default() })

@@ -1,4 +1,4 @@
-//! `member`.
+//! The `member` command.
 
 use clap::Subcommand;
 use detcd_io::boot::url::Url;
@@ -10,40 +10,40 @@ use crate::output::json::{self, Described};
 use crate::output::text::quoted;
 use crate::output::{Answer, Lines, Printer};
 
-/// Lists and changes the members of the cluster.
+/// Manages cluster membership.
 #[derive(Subcommand)]
 pub(super) enum Member {
-    /// Announces a member, and prints the variables to start it with.
+    /// Adds a member, and prints the environment variables needed to start it.
     Add {
         name: String,
-        /// Where other members reach it, with commas between them.
+        /// Comma-separated peer URLs of the new member.
         #[arg(long)]
         peer_urls: String,
-        /// It has no vote until it is promoted.
+        /// Adds the member as a learner, which does not vote until it is promoted.
         #[arg(long)]
         learner: bool,
     },
-    /// Removes a member for good.
+    /// Removes a member permanently.
     Remove {
         #[arg(value_parser = parse_id)]
         id: u64,
     },
-    /// Changes where other members reach a member.
+    /// Updates the peer URLs of a member.
     Update {
         #[arg(value_parser = parse_id)]
         id: u64,
-        /// With commas between them.
+        /// Comma-separated list of the new peer URLs.
         #[arg(long)]
         peer_urls: String,
     },
-    /// Gives a learner its vote.
+    /// Promotes a learner to a voting member.
     Promote {
         #[arg(value_parser = parse_id)]
         id: u64,
     },
-    /// Lists id, state, name, peer URLs, client URLs, and whether each is a learner.
+    /// Lists the ID, status, name, peer URLs, client URLs and learner flag of each member.
     List {
-        /// l: linearizable, confirmed by the cluster. s: serializable, what the member knows.
+        /// l: linearizable, confirmed by a quorum. s: serializable, served from the member's local state.
         #[arg(long, default_value = "l")]
         consistency: String,
     },

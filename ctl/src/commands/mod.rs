@@ -1,6 +1,10 @@
-//! The commands of `detcdctl`, a file each: its flags, its requests, and its answer in every format.
+//! The `detcdctl` commands. Each file holds one command's flags, requests and output formats.
 //!
-//! Shared by several: `globals` (flags of all), `input` (standard input), `process` (signals and children), `findings` (what is wrong with a cluster).
+//! Shared modules:
+//! - `globals`: global flags.
+//! - `input`: reading stdin.
+//! - `process`: signals and child processes.
+//! - `findings`: detection of cluster problems.
 
 mod alarm;
 mod auth;
@@ -43,7 +47,7 @@ use crate::output::print_line;
 
 const OPTIONS: &str = "Use \"detcdctl options\" for the flags of all commands: endpoints, TLS, users, output.";
 
-/// The client of detcd and etcd. It takes the commands, flags and variables of etcdctl.
+/// Command-line client for detcd and etcd. It accepts the commands, flags and environment variables of etcdctl.
 #[derive(Parser)]
 #[command(name = "detcdctl", version)]
 struct Arguments {
@@ -57,13 +61,13 @@ struct Arguments {
 enum Command {
     #[command(flatten)]
     Online(Box<Online>),
-    /// Lists the flags of all commands.
+    /// Lists the global flags.
     Options,
     #[command(flatten)]
     About(About),
 }
 
-// The aliases are beginnings that etcdctl takes, and that new commands have made ambiguous.
+// The aliases are prefixes that etcdctl accepts but that detcdctl's additional commands make ambiguous.
 #[derive(Subcommand)]
 enum Online {
     Get(get::Get),
@@ -136,7 +140,7 @@ fn run() -> Outcome {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let runtime = runtime.map_err(|error| Exit::ERROR.because(error))?;
             let outcome = runtime.block_on(async { command.run(&globals.into_context().await?).await });
-            // A name that is still looked up, or input that is waited for, must not delay the end.
+            // A pending DNS lookup or stdin read must not delay the exit.
             runtime.shutdown_background();
             outcome
         }

@@ -1,4 +1,4 @@
-//! `move-leader`.
+//! The `move-leader` command.
 
 use clap::Args;
 use detcd_proto::etcdserverpb as pb;
@@ -9,10 +9,10 @@ use super::{Context, member};
 use crate::client::Client;
 use crate::failure::{Exit, Outcome};
 
-/// Has the leader, which must be among the endpoints, hand over to another member.
+/// Transfers leadership to another member. The current leader must be one of the endpoints.
 #[derive(Args)]
 pub(super) struct MoveLeader {
-    /// The next leader.
+    /// ID of the new leader, in hexadecimal.
     #[arg(value_parser = member::parse_id)]
     id: u64,
 }
@@ -30,7 +30,7 @@ impl MoveLeader {
     }
 }
 
-/// All are asked at once: a member that is down must not keep the others from changing their leader.
+/// Queries all endpoints concurrently, so that a member that is down cannot block the transfer.
 async fn leader(context: &Context) -> Outcome<(Client, u64)> {
     let ask = async |endpoint| -> Outcome<_> {
         let client = context.client_of(endpoint).await?;

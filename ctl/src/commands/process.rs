@@ -1,4 +1,4 @@
-//! Signals that end a command in order, and other programs that a command runs.
+//! Signal handling for graceful exits, and running child processes.
 
 use std::ffi::OsString;
 use std::os::unix::process::ExitStatusExt as _;
@@ -8,7 +8,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::failure::{Exit, Outcome};
 
-/// Once there is one, SIGINT and SIGTERM no longer end the process by themselves.
+/// Listens for SIGINT and SIGTERM. Once one has been created, these signals no longer terminate the process.
 pub(super) struct Interrupt(Signal, Signal);
 
 impl Interrupt {
@@ -24,7 +24,7 @@ impl Interrupt {
         }
     }
 
-    /// Work that fails when a signal comes first.
+    /// Runs `work`, and fails with "context canceled" if a signal arrives first.
     pub(super) async fn cancels<T>(&mut self, work: impl Future<Output = Outcome<T>>) -> Outcome<T> {
         tokio::select! {
             done = work => done,
@@ -33,7 +33,7 @@ impl Interrupt {
     }
 }
 
-/// Runs a program to its end, without input. Its failure has its exit code.
+/// Runs a program to completion with stdin set to `/dev/null`. On failure, its exit code becomes the tool's.
 pub(super) async fn run(words: &[OsString], variables: &[(&str, OsString)]) -> Outcome {
     let mut command = Command::new(&words[0]);
     command.args(&words[1..]).envs(variables.iter().cloned()).stdin(Stdio::null());

@@ -1,4 +1,4 @@
-//! `put`.
+//! The `put` command.
 
 use clap::Args;
 use detcd_proto::etcdserverpb as pb;
@@ -12,22 +12,22 @@ use crate::output::fields::Fields;
 /// Writes a key.
 #[derive(Args)]
 pub(super) struct Put {
-    /// The key.
+    /// The key to write.
     key: Word,
-    /// Its value; without it, standard input. Write -- before one that begins with a dash.
+    /// The value; read from stdin if omitted. Put -- before a value that begins with a dash.
     value: Option<Word>,
     #[arg(hide = true)]
     extra: Vec<Word>,
-    /// The lease with which the key goes, in hexadecimal.
+    /// ID of the lease to attach the key to, in hexadecimal.
     #[arg(long, default_value = "0", hide_default_value = true)]
     lease: String,
-    /// Also prints what the key held before.
+    /// Also prints the previous key and value.
     #[arg(long)]
     prev_kv: bool,
-    /// Keeps the key's value.
+    /// Keeps the key's current value.
     #[arg(long)]
     ignore_value: bool,
-    /// Keeps the key's lease.
+    /// Keeps the key's current lease.
     #[arg(long)]
     ignore_lease: bool,
 }

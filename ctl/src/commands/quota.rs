@@ -1,4 +1,4 @@
-//! `quota`: what the keys of a prefix may take.
+//! The `quota` command, which manages per-prefix quotas.
 
 use bytes::Bytes;
 use clap::{ArgGroup, Args, Subcommand};
@@ -15,14 +15,14 @@ use crate::failure::{Exit, Outcome};
 use crate::output::json::{self, Object};
 use crate::output::{note, table, text};
 
-/// Quotas by key prefix, so that many teams can share one cluster.
+/// Manages per-prefix quotas, so that several teams can share one cluster.
 #[derive(Subcommand)]
 pub(super) enum Quotas {
-    /// Sets limits of a prefix. Those that are not named stay.
+    /// Sets the limits of a prefix. Limits that are not specified are unchanged.
     Set(Set),
-    /// Lists the prefixes that have a quota, and what they hold.
+    /// Lists the prefixes that have a quota, with their usage.
     List,
-    /// Takes the quota of a prefix away. Its keys stay.
+    /// Removes the quota of a prefix. Its keys are not deleted.
     #[command(alias = "delete")]
     Remove { prefix: Word },
 }
@@ -31,13 +31,13 @@ pub(super) enum Quotas {
 #[command(group = ArgGroup::new("limits").args(["bytes", "keys", "rate"]).multiple(true).required(true))]
 pub(super) struct Set {
     prefix: Word,
-    /// Bytes of keys and values, without history: 500MB, 1.5GiB, or none.
+    /// Maximum total size of keys and values, excluding history: 500MB, 1.5GiB, or none.
     #[arg(long, value_parser = limit)]
     bytes: Option<Limit>,
-    /// Keys: 10000, 10k, or none.
+    /// Maximum number of keys: 10000, 10k, or none.
     #[arg(long, value_parser = limit)]
     keys: Option<Limit>,
-    /// Requests a second at each member, or none.
+    /// Maximum requests per second on each member, or none.
     #[arg(long, value_parser = limit)]
     rate: Option<Limit>,
 }

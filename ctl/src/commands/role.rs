@@ -1,4 +1,4 @@
-//! `role`.
+//! The `role` command.
 
 use clap::Subcommand;
 use detcd_proto::authpb::Permission;
@@ -16,26 +16,26 @@ use crate::output::json::Described;
 use crate::output::text::quoted;
 use crate::output::{Lines, Printer};
 
-/// Roles, and the keys that they may read and write.
+/// Manages roles and their key permissions.
 #[derive(Subcommand)]
 pub(super) enum Role {
-    /// Makes a role that allows nothing yet.
+    /// Creates a role with no permissions.
     Add { role: String },
     /// Deletes a role.
     Delete { role: String },
-    /// Lists what a role allows.
+    /// Lists the permissions of a role.
     Get { role: String },
     /// Lists all roles.
     List,
-    /// Lets a role read or write keys.
+    /// Grants a role permission to read or write keys.
     GrantPermission {
         role: String,
-        /// read, write or readwrite.
+        /// Permission type: read, write or readwrite.
         access: String,
         #[command(flatten)]
         keys: KeyRange,
     },
-    /// Takes a permission back, named as it was granted.
+    /// Revokes a permission. Specify the same key range as when it was granted.
     RevokePermission {
         role: String,
         #[command(flatten)]
@@ -80,7 +80,7 @@ impl Role {
     }
 }
 
-/// A change of users or roles, whose response is only a header.
+/// Sends a user or role mutation, whose response holds only a header, and prints `line`.
 pub(super) async fn change<R: Rpc<Response: Described>>(
     context: &Context,
     line: impl AsRef<[u8]>,

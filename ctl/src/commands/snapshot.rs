@@ -1,6 +1,7 @@
-//! `snapshot save`.
+//! The `snapshot save` command.
 //!
-//! Invariant: the file gets its name only when it is whole, checked and durable. An earlier backup of that name stays until then.
+//! Invariant: the file is renamed into place only when it is complete, verified and durable. Until then, an existing
+//! backup with that name is untouched.
 
 use std::ffi::OsString;
 use std::io::Write as _;
@@ -19,10 +20,10 @@ use crate::new_file::NewFile;
 use crate::output::print_line;
 use crate::output::progress::Progress;
 
-/// Backups. detcdutl restores them.
+/// Takes backups. Use detcdutl to restore them.
 #[derive(Subcommand)]
 pub(super) enum Snapshot {
-    /// Saves the store of one member in a file, while its clients go on.
+    /// Saves a snapshot of one member to a file, without blocking its clients.
     #[command(alias = "s")]
     Save { file: PathBuf },
     #[command(hide = true, alias = "status")]
@@ -66,7 +67,7 @@ async fn download(client: &Client, path: &Path) -> Outcome<String> {
         new.file().write_all(&piece.blob).map_err(failed)?;
         written += piece.blob.len() as u64;
         progress.bytes(written, written.saturating_add(piece.remaining_bytes));
-        // The last piece is the checksum of the others.
+        // Hash one chunk behind: the last chunk is the checksum of all the others.
         hasher.update(std::mem::replace(&mut last, piece).blob);
     }
     if last.blob != hasher.finalize()[..] {

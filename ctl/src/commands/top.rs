@@ -1,4 +1,7 @@
-//! `top`: reads all keys once, and follows their changes by a watch. So members count nothing while nobody looks, and etcd can be asked, too.
+//! The `top` command.
+//!
+//! It reads all keys once and then tracks their changes with a watch. Members therefore keep no statistics while `top`
+//! is not running, and the command also works against etcd.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -24,48 +27,49 @@ use crate::output::screen::Screen;
 use crate::output::{Format, note, print, text};
 use crate::usage::{self, Section, Usage, UsageOptions};
 
-/// Pages of watched ranges that are read of each member.
+/// The maximum number of pages of watched ranges to read from each member.
 const PAGES_MAX: usize = 1_000;
 
-/// Shows what fills the store and who is busy: prefixes, keys, leases, clients, watchers and requests, live.
+/// Shows live storage use and load by prefix, key, lease, client, watcher and request method.
 ///
-/// It reads all keys and values once. History is shown by detcdutl top of a snapshot.
+/// It reads all keys and values once. To include history, run detcdutl top on a snapshot.
 #[derive(Args)]
 pub(super) struct Top {
     #[command(flatten)]
     options: UsageOptions,
-    /// The time in which writes and requests are counted.
+    /// Sampling interval for writes and requests.
     #[arg(long, default_value = "2s", value_parser = duration, value_name = "TIME")]
     interval: Duration,
-    /// So many reports; 0 for no end. Without it, a terminal gets them until Ctrl-C, and a pipe one.
+    /// Number of reports; 0 means unlimited. By default, runs until Ctrl-C on a terminal and prints one report
+    /// otherwise.
     #[arg(short = 'n', long)]
     count: Option<u64>,
-    /// Clients, watchers and requests of all members, not only of the endpoints.
+    /// Counts clients, watchers and requests on all cluster members instead of only --endpoints.
     #[arg(long)]
     cluster: bool,
 }
 
-/// How much longer than an interval members go on counting their writers.
+/// Members keep counting writes per client for one interval plus this many seconds.
 const COUNTING_SECONDS: u64 = 60;
 
-/// A member, and its counts when it was last asked.
+/// A member and its counters from the previous poll.
 struct Member {
     client: Client,
-    /// By method.
+    /// Request counts by gRPC method.
     requests: Option<BTreeMap<String, u64>>,
     writers: Option<BTreeMap<ClientFigure, u64>>,
 }
 
-/// A client, and a column of its row.
+/// A client name and a column index in its table row.
 type ClientFigure = (String, usize);
 
 impl Top {
     pub(super) async fn run(self, context: &Context) -> Outcome {
         let (client, prefix) = (context.client().await?, &self.options.prefix.0);
-        // What follows would wait for a member and a leader without end.
+        // Fail fast here, because the calls below wait indefinitely for a member and a leader.
         client.call(pb::RangeRequest { key: prefix_range(prefix).0, count_only: true, ..Default::default() }).await?;
         let (usage, mut progress, mut keys) = (RefCell::new(Usage::default()), Progress::new("reading"), 0_u64);
-        // A key that was deleted has no version.
+        // A deleted key has version 0.
         let count =
             |kv: KeyValue| usage.borrow_mut().on_write(&kv.key, (kv.version > 0).then_some(&kv.value), kv.lease);
         let read = async move |kv| {
@@ -126,9 +130,9 @@ impl Top {
         Ok(())
     }
 
-    /// What watchers are due, their filters apart.
+    /// Estimates the events and bytes sent for each watched range, ignoring watch filters.
     fn watchers(&self, usage: &Usage, mut watched: BTreeMap<(Bytes, Bytes), u64>) -> Section {
-        // That of this command.
+        // Exclude this command's own watcher.
         watched.entry(prefix_range(&self.options.prefix.0)).and_modify(|watchers| *watchers -= 1);
         let changed = usage.changed();
         let rows = watched.into_iter().filter(|(_, watchers)| *watchers > 0).map(|((key, end), watchers)| {
@@ -181,7 +185,7 @@ fn summary(usage: &Usage, status: &pb::StatusResponse, time: Duration) -> (Strin
     (lines, all.json().with("seconds", seconds).with("db_size", size).with("db_size_in_use", in_use))
 }
 
-/// Adds up what members have counted, and notes those that did not tell.
+/// Sums the members' counters, and appends the errors of failed members to `gaps`.
 fn sum<K: Ord>(answers: Vec<Outcome<Vec<(K, u64)>>>, gaps: &mut Vec<String>) -> BTreeMap<K, u64> {
     let mut sum = BTreeMap::new();
     for answer in answers {
@@ -228,7 +232,8 @@ impl Member {
         Err(self.left_out("watchers", "they are too many"))
     }
 
-    /// A member that is down delays a report by no more than `patience`, or a second.
+    /// Sends a diagnostics request. A member that is down delays the report by at most `patience` or one second,
+    /// whichever is longer.
     async fn ask<R: Rpc>(&self, what: &str, request: R, patience: Duration) -> Outcome<R::Response> {
         match self.client.within(Some(patience.max(Duration::from_secs(1))), self.client.call(request)).await {
             Err(error) if error.is_unimplemented() => Err(self.left_out(what, "etcd does not tell them")),
@@ -241,7 +246,7 @@ impl Member {
     }
 }
 
-/// By how much counts have grown; by nothing, if they were not known before.
+/// Returns the increase of each counter, or zero if there is no previous sample.
 fn growth<K: Clone + Ord>(before: Option<BTreeMap<K, u64>>, now: &BTreeMap<K, u64>) -> Vec<(K, u64)> {
     let before = |what| before.as_ref().unwrap_or(now).get(what).copied().unwrap_or_default();
     now.iter().map(|(what, count)| (what.clone(), count.saturating_sub(before(what)))).collect()

@@ -1,4 +1,4 @@
-//! `txn`.
+//! The `txn` command.
 
 use clap::{Args, Parser};
 use detcd_proto::etcdserverpb as pb;
@@ -11,9 +11,9 @@ use crate::failure::{Exit, Outcome};
 use crate::output::fields::Fields;
 use crate::output::{Lines, print_line, text};
 
-/// Runs a transaction that it reads from standard input.
+/// Runs a transaction read from standard input.
 ///
-/// There are three parts, and an empty line ends each: comparisons, what is done if all hold, and what otherwise.
+/// The input has three sections, each ended by an empty line: comparisons, success requests, failure requests.
 ///
 ///   mod("a") > "0"
 ///
@@ -22,11 +22,11 @@ use crate::output::{Lines, print_line, text};
 ///   put a "is new"
 ///   get b
 ///
-/// Comparisons are of value, version, create, mod or lease, by =, !=, < or >.
+/// A comparison tests value, version, create, mod or lease with =, !=, < or >.
 #[derive(Args)]
 #[command(verbatim_doc_comment)]
 pub(super) struct Txn {
-    /// Asks for each part.
+    /// Prompts for each section.
     #[arg(short, long)]
     interactive: bool,
 }
@@ -55,7 +55,7 @@ impl Txn {
             print_line(prompt)?;
         }
         let mut parsed = Vec::new();
-        // Input that was cut off must not pass for a whole transaction.
+        // Truncated input must not be accepted as a complete transaction.
         while let Some(line) = input::line()? {
             match line.trim_ascii() {
                 b"" => return Ok(parsed),

@@ -1,4 +1,4 @@
-//! `user`.
+//! The `user` command.
 
 use clap::{Args, Subcommand};
 use detcd_proto::authpb::UserAddOptions;
@@ -10,17 +10,17 @@ use super::{Context, input};
 use crate::failure::{Exit, Outcome};
 use crate::output::{note, print_line};
 
-/// Users, their passwords and their roles.
+/// Manages users, their passwords and their roles.
 #[derive(Subcommand)]
 pub(super) enum User {
-    /// Makes a user.
+    /// Creates a user.
     Add(NewUser),
     /// Deletes a user.
     Delete { name: String },
     /// Lists the roles of a user.
     Get {
         name: String,
-        /// Also what they allow.
+        /// Also lists the permissions of each role.
         #[arg(long)]
         detail: bool,
     },
@@ -32,9 +32,9 @@ pub(super) enum User {
         #[command(flatten)]
         input: PasswordInput,
     },
-    /// Gives a user a role.
+    /// Grants a role to a user.
     GrantRole { name: String, role: String },
-    /// Takes a role away from a user.
+    /// Revokes a role from a user.
     RevokeRole { name: String, role: String },
 }
 
@@ -42,10 +42,10 @@ pub(super) enum User {
 pub(super) struct NewUser {
     /// NAME, or NAME:PASSWORD.
     name: String,
-    /// The password; NAME may have a colon then.
+    /// Password of the new user. With this flag, NAME may contain a colon.
     #[arg(long, value_name = "PASSWORD")]
     new_user_password: Option<String>,
-    /// The user is known only by a certificate.
+    /// Creates a user without a password, who can authenticate only with a client certificate.
     #[arg(long)]
     no_password: bool,
     #[command(flatten)]
@@ -54,7 +54,7 @@ pub(super) struct NewUser {
 
 #[derive(Args)]
 pub(super) struct PasswordInput {
-    /// With false, the password is not asked for: it is the first word of standard input.
+    /// If false, reads the password from the first word of stdin instead of prompting.
     #[arg(long, default_value = "true")]
     interactive: bool,
 }

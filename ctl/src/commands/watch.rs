@@ -1,4 +1,4 @@
-//! `watch`.
+//! The `watch` command.
 
 use std::ffi::OsString;
 
@@ -18,29 +18,29 @@ use crate::output::json::{self, Object};
 use crate::output::text::{harmless, quoted};
 use crate::output::{Printer, note, print_line};
 
-/// Prints the changes of a key, or of a range, as they come. A terminal is shown values readably.
+/// Prints changes to a key or range as they happen. On a terminal, values are pretty-printed.
 #[derive(Args)]
 pub(super) struct Watch {
-    /// The key; without it, ETCDCTL_WATCH_KEY.
+    /// The key to watch. Defaults to ETCDCTL_WATCH_KEY.
     key: Option<Word>,
-    /// The first key behind the range; without it, ETCDCTL_WATCH_RANGE_END.
+    /// The exclusive end of the range. Defaults to ETCDCTL_WATCH_RANGE_END.
     range_end: Option<Word>,
-    /// Is run for each change, with ETCD_WATCH_REVISION, _EVENT_TYPE, _KEY and _VALUE.
+    /// Program to run for each event, with ETCD_WATCH_REVISION, _EVENT_TYPE, _KEY and _VALUE set.
     #[arg(last = true)]
     program: Vec<OsString>,
-    /// All keys that begin with KEY.
+    /// Watches all keys with the prefix KEY.
     #[arg(long)]
     prefix: bool,
-    /// Begins at this revision; 0 for the next one.
+    /// Starts at this revision; 0 means the next one.
     #[arg(long, default_value_t = 0, value_parser = number::<i64>)]
     rev: i64,
-    /// Also prints what keys held before.
+    /// Also prints the previous key and value.
     #[arg(long)]
     prev_kv: bool,
-    /// Prints the revision from time to time while nothing changes.
+    /// Periodically prints the current revision while there are no events.
     #[arg(long)]
     progress_notify: bool,
-    /// Reads lines from standard input: "watch" with these arguments, or "progress".
+    /// Reads commands from stdin: "watch" with these arguments, or "progress".
     #[arg(short, long)]
     interactive: bool,
 }
@@ -113,7 +113,7 @@ async fn interact(context: &Context) -> Outcome {
     }
 }
 
-/// Returns when the member has ended the watcher.
+/// Prints the watcher's responses until the member cancels the watch.
 async fn follow(printer: Printer, mut watcher: Watcher<'_>, program: Vec<OsString>) -> Outcome {
     let ended = pb::WatchResponse { header: Some(pb::ResponseHeader::default()), canceled: true, ..Default::default() };
     let (cause, last) = loop {

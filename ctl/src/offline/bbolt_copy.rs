@@ -1,4 +1,4 @@
-//! A new bbolt file of the rows of a source, with some of them changed on the way: one pass, in bounded memory.
+//! Copies a source's rows into a new bbolt file, optionally with edits, in one pass and in bounded memory.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,10 +15,10 @@ use super::source::Source;
 use crate::new_file::NewFile;
 use crate::output::progress::Progress;
 
-/// What is gathered before it is handed on: it is still in the processor's cache then.
+/// Bytes to buffer before passing them to the file writer. This is small enough to stay in the CPU cache.
 const WRITE_BYTES: usize = 128 << 10;
 
-/// Rows that are added to a table or take the place of others; without a value, rows that are left out.
+/// Changes to one bucket, by key: `Some` inserts or replaces a row, `None` drops it.
 pub(super) type Edits = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
 pub(super) struct BboltCopy<'a> {
@@ -30,7 +30,7 @@ pub(super) struct BboltCopy<'a> {
     progress: Progress,
 }
 
-/// Puts a compact copy in the place of an etcd's database.
+/// Replaces an etcd database with a compacted copy.
 pub(super) fn replace(source: &Source, meta: &Edits) -> Result<(), Fault> {
     let (path, mut copy) = (&source.path, BboltCopy::create(source, &source.path)?);
     fs::metadata(path)
@@ -49,12 +49,12 @@ impl<'a> BboltCopy<'a> {
         Ok(Self { source, writer: Writer::new(), file, pages, path, progress: Progress::new("copying") })
     }
 
-    /// Begins the next table, without rows.
+    /// Starts the next bucket, initially empty.
     pub(super) fn begin(&mut self, table: &[u8]) {
         self.writer.bucket(table);
     }
 
-    /// Copies the next table.
+    /// Copies the next bucket, applying `edits`.
     pub(super) fn table(&mut self, table: &[u8], mut edits: Edits) -> Result<(), Fault> {
         self.begin(table);
         self.source.scan(table, &mut |key, value| {
@@ -83,7 +83,7 @@ impl<'a> BboltCopy<'a> {
         self.pages.append(&pages).map_err(Fault::disk("write", self.path))
     }
 
-    /// Makes the file durable, and gives it its name.
+    /// Syncs the file and renames it into place.
     pub(super) fn finish(mut self) -> Result<(), Fault> {
         let finished = self.writer.finish();
         self.flush()?;

@@ -1,4 +1,4 @@
-//! Whether a backup is whole: `snapshot save` ends it with the SHA-256 of all that comes before.
+//! Verifies the integrity of a backup. `snapshot save` appends the SHA-256 of the preceding bytes.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read as _};
@@ -12,18 +12,17 @@ use crate::offline::{ToolError, refused};
 use crate::output::note;
 
 const DIGEST_BYTES: usize = 32;
-/// The length of every database is a multiple of this.
+/// The size of every database file is a multiple of this.
 const SECTOR_BYTES: u64 = 512;
-/// What is read at once.
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// What the first so many bytes of a file must come to.
+/// The expected SHA-256 digest of the first `bytes` bytes of a file.
 pub(super) struct Expected {
     bytes: u64,
     digest: [u8; DIGEST_BYTES],
 }
 
-/// Looks at the end of a file.
+/// Reads the checksum from the end of a file.
 pub(super) fn expected(path: &Path) -> Result<Expected, ToolError> {
     let file = File::open(path).map_err(Fault::disk("open", path))?;
     let size = file.metadata().map_err(Fault::disk("read", path))?.len();
@@ -36,7 +35,8 @@ pub(super) fn expected(path: &Path) -> Result<Expected, ToolError> {
     Ok(expected)
 }
 
-/// For commands that only look, and go on as etcdutl's do. What has no checksum is taken as it is.
+/// Warns about a checksum mismatch, for read-only commands, which continue as etcdutl's do. A file without a checksum
+/// is accepted.
 pub(super) fn warn_of_damage(path: &Path) {
     if let Ok(Err(damage)) = expected(path).map(|expected| expected.check(path)) {
         note(format!("Warning: {damage}"));
@@ -44,7 +44,7 @@ pub(super) fn warn_of_damage(path: &Path) {
 }
 
 impl Expected {
-    /// Reads the whole file.
+    /// Hashes the whole file and compares the digests.
     pub(super) fn check(&self, path: &Path) -> Result<(), ToolError> {
         let (file, mut hasher) = (File::open(path).map_err(Fault::disk("open", path))?, Sha256::new());
         let mut reader = BufReader::with_capacity(BUFFER_BYTES, file.take(self.bytes));

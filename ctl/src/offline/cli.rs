@@ -14,14 +14,14 @@ use crate::command_line::{About, duration, flags_last, lenient, refusal};
 use crate::failure::{self, Exit, Outcome};
 use crate::output::{Printer, print_line};
 
-/// Works on backups, and on the data directory of a stopped detcd or etcd. It takes the commands and flags of etcdutl.
+/// Works on backups and on the data directory of a stopped detcd or etcd. It accepts the commands and flags of etcdutl.
 #[derive(Parser)]
 #[command(name = "detcdutl", version)]
 struct Arguments {
-    /// The format of the output: simple, fields, json or table.
+    /// Output format: simple, fields, json or table.
     #[arg(short, long, global = true, default_value = "simple", value_name = "FORMAT")]
     write_out: String,
-    /// How long a member that still runs is waited for; 0 for any time.
+    /// How long to wait for a running member to release its lock; 0 waits indefinitely.
     #[arg(long, global = true, default_value = "10s", value_parser = duration, value_name = "TIME")]
     timeout: Duration,
     #[command(subcommand)]
@@ -30,10 +30,10 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Restores a backup, also to an earlier or later moment, or tells what it holds.
+    /// Restores a backup, optionally to an earlier or later revision, or prints its status.
     #[command(subcommand)]
     Snapshot(Snapshot),
-    /// The same as snapshot restore.
+    /// Alias of snapshot restore.
     #[command(hide = true)]
     Restore(Box<RestoreArguments>),
     Top(top::Top),
@@ -42,18 +42,18 @@ enum Command {
     Defrag(defrag::Defrag),
     #[command(alias = "m")]
     Migrate(migrate::Migrate),
-    /// Writes a stopped member's directory as one that etcd 3.7 starts on.
+    /// Exports a stopped member's data directory in a format that etcd 3.7 can start on.
     Export {
-        /// The member's data directory. With --output-dir, nothing of it changes but lock files.
+        /// The member's data directory. With --output-dir, only its lock files are modified.
         #[arg(long)]
         data_dir: PathBuf,
-        /// The directory of its log, if that lies apart. The export has it in the usual place.
+        /// The member's WAL directory, if separate. The export has the WAL in the default location.
         #[arg(long)]
         wal_dir: Option<PathBuf>,
-        /// Where etcd's data directory is to be: absent or empty.
+        /// The etcd data directory to create. It must be absent or empty.
         #[arg(long)]
         output_dir: Option<PathBuf>,
-        /// Write member/snap/db into the data directory itself. Both etcd and detcd then start on it.
+        /// Writes member/snap/db into the data directory itself. Both etcd and detcd can then start on it.
         #[arg(long)]
         in_place: bool,
     },
@@ -63,11 +63,11 @@ enum Command {
 
 #[derive(Subcommand)]
 enum Snapshot {
-    /// Makes the data directory of one member of a new cluster from a backup. detcd and etcd both start on it.
+    /// Creates the data directory of one member of a new cluster from a backup. Both detcd and etcd can start on it.
     Restore(Box<RestoreArguments>),
-    /// Prints hash, revision, keys, size and version.
+    /// Prints the hash, revision, key count, size and storage version.
     Status {
-        /// A backup, or a data directory.
+        /// A backup file or a data directory.
         file: PathBuf,
     },
 }

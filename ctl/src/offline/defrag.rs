@@ -1,4 +1,5 @@
-//! `defrag`: a compact copy takes the store's place by one rename, so that a kill leaves the one or the other.
+//! The offline `defrag` command. A compacted copy replaces the store in one rename, so a crash leaves either the old
+//! store or the new one.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -15,10 +16,10 @@ use super::{appear, inherit_owner, lmdb_copy, now, remove};
 use crate::failure::{Failure, Outcome};
 use crate::output::{note, text};
 
-/// Gives back the room that compactions have freed. It needs room for a second store.
+/// Reclaims the disk space freed by compaction. Requires free space for a second copy of the store.
 #[derive(Args)]
 pub(super) struct Defrag {
-    /// Of a stopped detcd or etcd.
+    /// Data directory of a stopped detcd or etcd.
     #[arg(long)]
     data_dir: PathBuf,
 }
@@ -54,7 +55,7 @@ fn replace_lmdb(source: &Source, staged: &Path) -> Result<(), Fault> {
     let used = now(lmdb_copy::copy(source, staged)?.size())?.allocated;
     let (new, old) = (staged.join(LMDB_FILE), &source.path);
     let file = File::options().write(true).open(&new).map_err(Fault::disk("open", &new))?;
-    // The rest is room that was taken for transactions; a member takes its own.
+    // The rest is space preallocated for transactions; a member allocates its own.
     file.set_len(used).map_err(Fault::disk("truncate", &new))?;
     fs::metadata(old).and_then(|old| inherit_owner(&file, &old)).map_err(Fault::disk("keep the owner of", old))?;
     now(appear(&RealDisk::default(), &new, old))

@@ -1,7 +1,9 @@
-//! A large file, written from front to back by a thread of its own, past the page cache.
+//! Writes a large file sequentially on a dedicated thread, bypassing the page cache.
 //!
-//! Nobody reads such a file soon, and on many machines its way through the cache takes longer than the disk does. While the disk takes one piece, the caller fills the next.
-//! Nothing here is durable: the caller syncs the file.
+//! Such a file is not read soon, and on many machines going through the page cache is slower than the disk itself. The
+//! caller fills the next chunk while the previous one is being written.
+//!
+//! This module provides no durability: the caller must sync the file.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -11,22 +13,22 @@ use std::thread::{self, JoinHandle};
 
 use nix::fcntl::{FcntlArg, OFlag, PosixFadviseAdvice, fcntl, posix_fadvise};
 
-/// What is written at once.
+/// The size of one write.
 const PIECE_BYTES: usize = 4 << 20;
-/// One is written, one is filled, and one evens out their paces.
+/// One chunk is being written, one is being filled, and one absorbs differences in speed.
 const PIECES: usize = 3;
-/// What `O_DIRECT` asks of addresses, offsets and lengths on nearly all disks.
+/// The alignment of addresses, offsets and lengths that `O_DIRECT` requires on nearly all disks.
 const ALIGNMENT: usize = 4096;
 
 pub(super) struct DirectWriter {
     open: Piece,
     full: SyncSender<Piece>,
     empty: Receiver<Piece>,
-    /// Until it has told how it ended.
+    /// `None` once the thread has been joined.
     thread: Option<JoinHandle<io::Result<()>>>,
 }
 
-/// Bytes that begin at an aligned address.
+/// A buffer whose payload starts at an aligned address.
 struct Piece {
     buffer: Vec<u8>,
     start: usize,
@@ -46,7 +48,7 @@ impl Piece {
 }
 
 impl DirectWriter {
-    /// Writes from `offset` on. Nobody else may use the file before [`Self::finish`].
+    /// Starts writing at `offset`. The caller must not use the file until [`Self::finish`] returns.
     pub(super) fn start(file: &File, offset: u64) -> io::Result<Self> {
         let ((full, to_write), (written, empty)) = (sync_channel(PIECES), sync_channel(PIECES));
         for _ in 1..PIECES {
@@ -57,7 +59,7 @@ impl DirectWriter {
         Ok(Self { open: Piece::new(), full, empty, thread: Some(thread) })
     }
 
-    /// An error may be that of earlier bytes.
+    /// Appends bytes. An error may come from an earlier append.
     pub(super) fn append(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while let Some((last, rest)) = bytes.split_at_checked(PIECE_BYTES - self.open.bytes().len()) {
             self.open.buffer.extend_from_slice(last);
@@ -71,9 +73,9 @@ impl DirectWriter {
         Ok(())
     }
 
-    /// Waits until all is written. The file is an ordinary one again.
+    /// Waits until everything is written and the file's original flags are restored.
     pub(super) fn finish(self) -> io::Result<()> {
-        // A thread that is gone says why.
+        // If the send fails, the thread has exited and the join returns its error.
         let _ = self.full.send(self.open);
         drop(self.full);
         join(self.thread)
@@ -88,11 +90,11 @@ fn join(thread: Option<JoinHandle<io::Result<()>>>) -> io::Result<()> {
 fn write_all(file: &File, mut offset: u64, full: &Receiver<Piece>, empty: &SyncSender<Piece>) -> io::Result<()> {
     let usual = OFlag::from_bits_retain(fcntl(file, FcntlArg::F_GETFL)?);
     let set_flags = |flags| fcntl(file, FcntlArg::F_SETFL(flags)).map(drop);
-    // Not every file system can.
+    // Not every file system supports `O_DIRECT`.
     let mut is_direct = set_flags(usual | OFlag::O_DIRECT).is_ok();
     for mut piece in full {
         match file.write_all_at(piece.bytes(), offset) {
-            // This disk asks for another alignment.
+            // This disk requires a different alignment, so fall back to buffered I/O.
             Err(error) if is_direct && error.kind() == ErrorKind::InvalidInput => {
                 set_flags(usual)?;
                 is_direct = false;
@@ -101,12 +103,12 @@ fn write_all(file: &File, mut offset: u64, full: &Receiver<Piece>, empty: &SyncS
             written => written?,
         }
         if !is_direct {
-            // Linux then starts to write these pages. It is only advice.
+            // Makes Linux start writeback of these pages. This is only a hint, so errors are ignored.
             let _ = posix_fadvise(file, offset.cast_signed(), 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
         }
         offset += piece.bytes().len() as u64;
         piece.buffer.truncate(piece.start);
-        // The caller may have given up.
+        // The caller may have dropped the writer.
         let _ = empty.send(piece);
     }
     Ok(set_flags(usual)?)

@@ -1,8 +1,10 @@
-//! A stopped member's directory as one that etcd 3.7 starts on.
+//! Exports a stopped member's data directory in a format that etcd 3.7 can start on.
 //!
-//! The store becomes `member/snap/db`; log and `.snap` files are copied as they are, being etcd's already. What the store had not taken in yet is in the log, and
-//! etcd replays it. Of the member's own directory nothing but lock files
-//! is written. The output appears by one rename, whole and durable, or not at all.
+//! The store is written as `member/snap/db`. WAL and `.snap` files are already in etcd's format and are copied
+//! unchanged. Entries that the store has not applied yet are in the WAL, and etcd replays them.
+//!
+//! Only lock files are written in the member's own directory. The output appears in one rename, complete and durable,
+//! or not at all.
 
 use std::path::Path;
 
@@ -21,23 +23,23 @@ use crate::offline::{ToolError, appear, inherit_owner, refused};
 
 const HAS_DATABASE: &str = "holds a database of etcd (member/snap/db) already";
 
-/// What was exported.
+/// Summary of an export.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Exported {
-    /// The rows of the database.
+    /// Row count and hash of the database.
     pub digest: Digest,
-    /// The entry up to which it has them; etcd takes the rest from the log.
+    /// The last entry applied to the database; etcd replays the rest from the WAL.
     pub applied: u64,
-    /// How many files of the log.
+    /// Number of WAL segments copied.
     pub logs: usize,
-    /// How many `.snap` files.
+    /// Number of `.snap` files copied.
     pub snaps: usize,
 }
 
-/// Exports the member at `places` into `output`, which is absent or empty.
+/// Exports the member at `places` into `output`, which must be absent or empty.
 ///
 /// # Errors
-/// [`ToolError`]; then there is nothing in the output.
+/// Returns a [`ToolError`] and leaves nothing in the output directory.
 pub async fn export(places: &MemberPaths, output: &Path) -> Result<Exported, ToolError> {
     let disk = RealDisk::default();
     expect_outside(places, output)?;
@@ -63,17 +65,17 @@ pub async fn export(places: &MemberPaths, output: &Path) -> Result<Exported, Too
             Ok(Exported { digest, applied, logs, snaps })
         }
         Err(error) => {
-            // The failure is what counts.
+            // Cleanup is best effort; report the original error.
             let _ = disk.remove_dir_all(&staged).await;
             Err(error)
         }
     }
 }
 
-/// Writes the member's store as `member/snap/db`, so that etcd starts on the same directory.
+/// Writes the member's store as `member/snap/db`, so that etcd can start on the same directory.
 ///
 /// # Errors
-/// [`ToolError`]; then there is no export.
+/// Returns a [`ToolError`] if the export fails.
 pub async fn export_in_place(places: &MemberPaths) -> Result<Digest, ToolError> {
     let disk = RealDisk::default();
     let _claim = claim(&disk, places).await?;
@@ -91,7 +93,7 @@ pub async fn export_in_place(places: &MemberPaths) -> Result<Digest, ToolError> 
     Ok(digest)
 }
 
-/// Takes the member's directory, if it is one and nobody runs on it.
+/// Locks the data directory, and checks that it belongs to a stopped detcd member.
 async fn claim(disk: &RealDisk, places: &MemberPaths) -> Result<<RealDisk as Disk>::File, ToolError> {
     let path = places.lock();
     if !exists(disk, &path).await.map_err(Fault::disk("look for", &path))? {
@@ -133,7 +135,7 @@ fn applied(backend: &Lmdb, places: &MemberPaths) -> Result<u64, ToolError> {
     number.map_err(|_| refused(&places.store(), "consistent_index: not eight bytes".to_owned()))
 }
 
-/// An export belongs to nobody's member.
+/// Rejects an output directory inside the member's data or WAL directory.
 fn expect_outside(places: &MemberPaths, output: &Path) -> Result<(), ToolError> {
     let absolute = |path: &Path| std::path::absolute(path).map_err(Fault::disk("find", path));
     let inside = absolute(output)?;
@@ -153,7 +155,8 @@ async fn expect_nothing(disk: &RealDisk, output: &Path) -> Result<(), ToolError>
     if names.is_empty() { Ok(()) } else { Err(refused(output, "is not empty".to_owned())) }
 }
 
-/// Writes everything below `staged`, durably. Returns the rows, and how many files of the log and `.snap` files there are.
+/// Durably writes the export under `staged`. Returns the database digest and the numbers of WAL segments and `.snap`
+/// files.
 async fn write(
     disk: &RealDisk,
     places: &MemberPaths,

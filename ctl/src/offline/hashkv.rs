@@ -1,4 +1,5 @@
-//! `hashkv`: what a member on this store would answer, by the member's own code.
+//! The offline `hashkv` command. It runs the server's own hashing code, so the result matches that of a member on this
+//! store.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -16,12 +17,12 @@ use crate::failure::{Exit, Outcome};
 use crate::output::Printer;
 use crate::output::json::Object;
 
-/// Prints the hash of the keys' history, its revision, and the compaction, as endpoint hashkv does for a member.
+/// Prints the hash of the key history, its revision and the compaction revision, like endpoint hashkv.
 #[derive(Args)]
 pub(super) struct HashKv {
-    /// A backup, or a data directory. What is in etcd's format is copied to TMPDIR meanwhile.
+    /// A backup file or a data directory. A store in etcd's format is temporarily copied to TMPDIR.
     file: PathBuf,
-    /// Up to this revision; 0 for the newest.
+    /// Hashes up to this revision; 0 means the latest.
     #[arg(long, default_value_t = 0, value_parser = number::<i64>)]
     rev: i64,
 }

@@ -1,4 +1,4 @@
-//! `history`: what keys were, revision by revision.
+//! The `history` command, which prints the values of keys revision by revision.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,21 +15,21 @@ use crate::failure::{Exit, Outcome};
 use crate::output::json::{self, Object};
 use crate::output::{Printer, note, text};
 
-/// Prints each change of a key that is not compacted, oldest first; of a detcd's directory, with its time.
+/// Prints each uncompacted change to a key, oldest first. For a detcd data directory, also prints its time.
 #[derive(Args)]
 pub(super) struct History {
-    /// The key.
+    /// The key to look up.
     key: Word,
-    /// A backup, or a data directory.
+    /// A backup file or a data directory.
     #[arg(required_unless_present = "data_dir")]
     file: Option<PathBuf>,
-    /// The same as FILE.
+    /// Alternative to the FILE argument.
     #[arg(long, conflicts_with = "file")]
     data_dir: Option<PathBuf>,
-    /// All keys that begin with KEY.
+    /// Selects all keys with the prefix KEY.
     #[arg(long)]
     prefix: bool,
-    /// Leaves the values out.
+    /// Omits the values.
     #[arg(long)]
     keys_only: bool,
 }

@@ -1,4 +1,4 @@
-//! A new LMDB store of the rows of a source, in bounded transactions.
+//! Copies a source's rows into a new LMDB store, in transactions of bounded size.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -13,10 +13,10 @@ use super::now;
 use super::source::Source;
 use crate::output::progress::Progress;
 
-/// Of one transaction.
+/// Key and value bytes per transaction.
 const BATCH_BYTES: u64 = 8 << 20;
 
-/// Makes the store in `directory`, which does not exist yet.
+/// Creates the store in `directory`, which must not exist yet.
 pub(super) fn copy(source: &Source, directory: &Path) -> Result<Lmdb, Fault> {
     std::fs::create_dir(directory).map_err(Fault::disk("create", directory))?;
     let (store, mut progress) = (Lmdb::open(directory)?, Progress::new("copying"));
@@ -36,7 +36,7 @@ pub(super) fn copy(source: &Source, directory: &Path) -> Result<Lmdb, Fault> {
     write(&store, &rows, directory).map(|()| store)
 }
 
-/// One durable transaction of the store at `path`.
+/// Writes `rows` in one durable transaction. `path` is used in error messages.
 pub(super) fn write(store: &Lmdb, rows: &[RawRow], path: &Path) -> Result<(), Fault> {
     match now(store.load(rows))? {
         Committed::Done => Ok(()),

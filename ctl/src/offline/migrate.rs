@@ -1,4 +1,4 @@
-//! `migrate`. The stores of 3.5, 3.6 and 3.7 differ only in the row that names their version, which 3.5 does not have.
+//! The `migrate` command. Stores of 3.5, 3.6 and 3.7 differ only in the storage version row, which 3.5 lacks.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -22,19 +22,19 @@ use crate::output::note;
 
 const OLDEST: Version = Version::new(3, 5, 0);
 
-/// Marks a store as one of another version of etcd.
+/// Sets the storage version of a store to that of another etcd release.
 #[derive(Args)]
 pub(super) struct Migrate {
-    /// Of a stopped detcd or etcd.
+    /// Data directory of a stopped detcd or etcd.
     #[arg(long)]
     data_dir: PathBuf,
-    /// The directory of its log, if that lies apart.
+    /// The member's WAL directory, if separate.
     #[arg(long)]
     wal_dir: Option<PathBuf>,
-    /// 3.5, 3.6 or 3.7.
+    /// The storage version to migrate to: 3.5, 3.6 or 3.7.
     #[arg(long, value_name = "X.Y")]
     target_version: String,
-    /// Also if that version could not read the log, or is unknown.
+    /// Migrates even if the target version is unknown or cannot read the WAL.
     #[arg(long)]
     force: bool,
 }
@@ -110,7 +110,7 @@ impl Migrate {
         while scanned < log.last(base).index {
             let entries = now(reader.batch_after(&log, scanned))?;
             scanned = scanned.plus(entries.len() as u64);
-            // No other entry is newer than 3.5.
+            // Only downgrade version test entries can require a version newer than 3.5.
             let requests = entries.into_iter().filter(|entry| entry.kind == EntryKind::Normal);
             let tests =
                 requests.filter_map(|entry| InternalRaftRequest::decode(entry.payload).ok()?.downgrade_version_test);

@@ -1,8 +1,13 @@
-//! The commands of `detcdutl`: what is done to a member's files while it does not run.
+//! The `detcdutl` commands, which work on the files of a stopped member.
 //!
-//! Only `defrag` and `migrate` change a store; no log or backup is ever changed. LMDB's own lock file is written, so a detcd's directory must be writable.
+//! Only `defrag` and `migrate` modify a store; WALs and backups are never modified. LMDB writes its own lock file, so a
+//! detcd data directory must be writable.
 //!
-//! Reading order: [`cli`], `source` (the rows of any store), then a file for each command. `bbolt_copy`, `lmdb_copy` and [`database`] write stores.
+//! Reading order:
+//! - [`cli`]: the command line.
+//! - `source`: reads the rows of any store.
+//! - One file per command.
+//! - `bbolt_copy`, `lmdb_copy` and [`database`]: write stores.
 
 mod bbolt_copy;
 mod checksum;
@@ -40,15 +45,14 @@ pub use detcd_io::store::database;
 
 use crate::failure::{Exit, Failure};
 
-/// Why a tool did not do what it was asked to.
+/// The error of an offline command.
 #[derive(Debug, thiserror::Error)]
 pub enum ToolError {
-    /// It must not be done, or makes no sense. Nothing was written.
+    /// The operation is unsafe or invalid. Nothing was written.
     #[error("{}: {cause}", .path.display())]
     Refused {
-        /// The file or directory.
+        /// The file or directory concerned.
         path: PathBuf,
-        /// Why.
         cause: String,
     },
     /// A backup does not match its checksum. Scripts match on the start of the text, which is etcdutl's.
@@ -61,13 +65,13 @@ pub enum ToolError {
         /// The checksum of the contents.
         found: String,
     },
-    /// The cluster that is asked for cannot be.
+    /// The requested cluster configuration is invalid.
     #[error(transparent)]
     Cluster(#[from] StartRefusal),
-    /// The machine failed, or a file is damaged.
+    /// A local I/O error, or a corrupt file.
     #[error(transparent)]
     Fault(#[from] Fault),
-    /// The log cannot be read.
+    /// The WAL cannot be read.
     #[error(transparent)]
     Wal(#[from] WalError),
 }
@@ -90,10 +94,10 @@ impl From<Fault> for Failure {
     }
 }
 
-/// Carries out what only asks the real disk: that one blocks in place and never waits.
+/// Runs a future that only does I/O on the real disk, which blocks the calling thread and never yields.
 ///
 /// # Panics
-/// If it waits all the same: a bug.
+/// If the future returns `Pending`, which is a bug.
 pub fn now<F: Future>(work: F) -> F::Output {
     match pin!(work).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(output) => output,
@@ -101,13 +105,13 @@ pub fn now<F: Future>(work: F) -> F::Output {
     }
 }
 
-/// Gives a finished directory its name, and makes that durable with everything above it.
+/// Renames a finished file or directory into place, and syncs all its ancestor directories.
 async fn appear(disk: &RealDisk, staged: &Path, target: &Path) -> Result<(), Fault> {
     disk.rename(staged, target).await.map_err(Fault::disk("rename", staged))?;
     let absolute = std::path::absolute(target).map_err(Fault::disk("look for", target))?;
     for directory in absolute.ancestors().skip(1) {
         match disk.sync_dir(directory).await {
-            // What we may not open, we have not made.
+            // This process cannot have created a directory that it may not open.
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
             done => done.map_err(Fault::disk("sync", directory))?,
         }
@@ -126,14 +130,14 @@ fn remove(directory: &Path) -> Result<(), Fault> {
     }
 }
 
-/// Tools are often run by root, and the member must still be able to open its store.
+/// Copies owner and permissions: tools often run as root, and the member must still be able to open its store.
 fn inherit_owner(new: &File, old: &Metadata) -> io::Result<()> {
     fchown(new, Some(old.uid()), Some(old.gid()))?;
     new.set_permissions(old.permissions())?;
     new.sync_all()
 }
 
-/// A store as a member with the default timeouts has it.
+/// Loads a store as a member with the default timeouts would.
 fn load(backend: Lmdb) -> Result<Store<Lmdb>, Fault> {
     now(Store::load(backend, LeaseSettings::new(Duration::from_millis(100), 10)))
 }

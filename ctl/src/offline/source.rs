@@ -1,6 +1,6 @@
-//! The rows of whatever people point at: a backup, the data directory of a detcd or an etcd, or the store's file out of one.
+//! Reads the rows of any store: a backup, a detcd or etcd data directory, or a store file copied from one.
 //!
-//! Invariant: while a source is open, no member runs on it.
+//! Invariant: no member runs on a source while it is open.
 
 use std::fs::{self, File, TryLockError};
 use std::io::Read as _;
@@ -28,7 +28,7 @@ const LMDB_MAGIC: [u8; 4] = 0xBEEF_C0DE_u32.to_ne_bytes();
 const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
 
 pub(super) struct Source {
-    /// The file with the rows.
+    /// The file that contains the rows.
     pub(super) path: PathBuf,
     pub(super) format: Format,
     _guard: Guard,
@@ -39,27 +39,28 @@ pub(super) enum Format {
     Lmdb(Lmdb),
 }
 
-/// What keeps others away.
+/// The locks and temporary files that must live as long as the source.
 #[derive(Default)]
 struct Guard {
-    /// That of a detcd's directory.
+    /// The lock on a detcd data directory.
     _member: Option<RealFile>,
-    /// That of an etcd's database.
+    /// The lock on an etcd database file.
     _database: Option<File>,
     _copy: Option<TempDir>,
 }
 
-/// Is shown a key and its value.
+/// A callback that receives the key and value of each row.
 pub(super) type OnRow<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), Fault> + 'a;
 
 impl Source {
-    /// Waits so long for a member that runs; zero for any time.
+    /// Opens a backup, store file or data directory. Waits up to `patience` for a running member to exit; zero waits
+    /// indefinitely.
     pub(super) fn open(path: &Path, patience: Duration) -> Result<Self, Fault> {
         if path.is_dir() {
             return Self::directory(path, patience);
         }
         let absolute = fs::canonicalize(path).map_err(Fault::disk("open", path))?;
-        // A member that runs changes it, and only its directory has the lock.
+        // A running member may be writing this file, and the lock is in its data directory.
         if let Some(data_dir) = absolute.ancestors().nth(3).filter(|_| absolute.ends_with("member/lmdb/data.mdb")) {
             return Self::directory(data_dir, patience);
         }
@@ -71,7 +72,7 @@ impl Source {
         if !head.ends_with(&LMDB_MAGIC) {
             return Self::bbolt(path, patience, File::try_lock_shared, None);
         }
-        // LMDB opens only a directory, and writes there.
+        // LMDB opens only directories and writes to them, so work on a temporary copy.
         let copy = tempfile::tempdir().map_err(Fault::disk("make a copy in", &std::env::temp_dir()))?;
         let store = copy.path().join("lmdb");
         let copied = fs::create_dir(&store)
@@ -81,7 +82,7 @@ impl Source {
         Ok(Self { path: path.to_owned(), format, _guard: Guard { _copy: Some(copy), ..Guard::default() } })
     }
 
-    /// A member's store, which may then be changed.
+    /// Opens the store of a data directory with an exclusive lock, so that it may be modified.
     pub(super) fn directory(data_dir: &Path, patience: Duration) -> Result<Self, Fault> {
         let places = MemberPaths::new(data_dir.to_owned(), None);
         let exists = |path: &Path| path.try_exists().map_err(Fault::disk("look for", path));
@@ -118,7 +119,7 @@ impl Source {
         member: Option<RealFile>,
     ) -> Result<Self, Fault> {
         let locked = File::open(path).map_err(Fault::disk("open", path))?;
-        // Where the file system has no locks, no etcd runs.
+        // Ignore other lock errors: etcd cannot run on a file system without locks.
         wait_for_lock(path, patience, || Ok(!matches!(lock(&locked), Err(TryLockError::WouldBlock))))?;
         let file = now(RealDisk::default().open(path, Access::Read)).map_err(Fault::disk("open", path))?;
         let format = Format::Bbolt(now(Reader::open(file, path.to_owned()))?);
@@ -129,12 +130,12 @@ impl Source {
         })
     }
 
-    /// A store that this process has made of the file at `path`.
+    /// Wraps a store that this process built from the file at `path`.
     pub(super) fn made_of(path: &Path, store: Lmdb) -> Self {
         Self { path: path.to_owned(), format: Format::Lmdb(store), _guard: Guard::default() }
     }
 
-    /// Bytes of all pages ever used.
+    /// The size in bytes of all pages ever allocated.
     pub(super) fn size(&self) -> Result<u64, Fault> {
         match &self.format {
             Format::Bbolt(reader) => Ok(reader.meta().high_water * u64::from(reader.meta().page_bytes)),
@@ -142,7 +143,7 @@ impl Source {
         }
     }
 
-    /// In the order of their names.
+    /// The bucket names, sorted.
     pub(super) fn tables(&self) -> Result<Vec<Bytes>, Fault> {
         match &self.format {
             Format::Bbolt(reader) => Ok(now(reader.buckets())?.into_iter().map(|table| table.name).collect()),
@@ -150,7 +151,7 @@ impl Source {
         }
     }
 
-    /// Shows the rows of a table in order. One that is not there has none.
+    /// Visits the rows of a bucket in key order. A missing bucket has no rows.
     pub(super) fn scan(&self, table: impl AsRef<[u8]>, on_row: &mut OnRow<'_>) -> Result<(), Fault> {
         match &self.format {
             Format::Bbolt(reader) => {
@@ -175,7 +176,7 @@ impl Source {
         }
     }
 
-    /// Of a small table.
+    /// Looks up one row by scanning the bucket, so it suits only small buckets.
     pub(super) fn row(&self, bucket: Bucket, wanted: &[u8]) -> Result<Option<Bytes>, Fault> {
         let mut found = None;
         self.scan(bucket.name(), &mut |key, value| {
@@ -187,7 +188,7 @@ impl Source {
         Ok(found)
     }
 
-    /// The revision before which history is gone; zero if none is.
+    /// The compaction revision, or zero if nothing was compacted.
     pub(super) fn compacted(&self) -> Result<i64, Fault> {
         let mut newest = 0;
         for name in [buckets::SCHEDULED_COMPACTION, buckets::FINISHED_COMPACTION] {
@@ -202,7 +203,7 @@ impl Source {
             .ok_or_else(|| self.damaged("a row is under no revision"))
     }
 
-    /// A row of the table `key`. A deletion, too, has its revision.
+    /// Decodes a row of the key bucket. The modification revision is set for tombstones too.
     pub(super) fn change(&self, key: &[u8], value: &[u8]) -> Result<(RowKind, KeyValue), Fault> {
         let (revision, kind) = RevisionKey::parse(key).ok_or_else(|| self.damaged("a row is under no revision"))?;
         let kv = buckets::decode_key_value(Bytes::copy_from_slice(value))

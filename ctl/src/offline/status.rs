@@ -1,4 +1,4 @@
-//! `snapshot status`: what a store holds, as `etcdutl` tells it.
+//! The `snapshot status` command, which summarizes a store in `etcdutl`'s format.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ pub(super) fn run(source: &Source, printer: Printer) -> Outcome {
                 let (kind, kv) = source.change(key, value)?;
                 revision = kv.modified;
                 match kind {
-                    // A copy: the slice would keep its value in memory.
+                    // Copy the key: a slice would keep the whole row, including the value, in memory.
                     RowKind::Put => alive.insert(kv.key[..].into()),
                     RowKind::Tombstone => alive.remove(&kv.key[..]),
                 };

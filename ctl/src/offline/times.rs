@@ -1,4 +1,4 @@
-//! Between times and revisions, by what a member has noted: [`detcd_io::revision_times`].
+//! Converts between times and revisions, using the samples that a member records in [`detcd_io::revision_times`].
 
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
@@ -15,23 +15,24 @@ impl Times {
     pub(super) fn read(data_dir: &Path) -> Result<Self, Fault> {
         let mut times =
             revision_times::read(&data_dir.join("member")).map_err(Fault::disk("read the times of", data_dir))?;
-        // A member that replays its log after a crash comes to some revisions twice.
+        // A member that replays its WAL after a crash records some revisions twice.
         times.dedup_by(|later, earlier| later.revision <= earlier.revision);
         Ok(Self(times))
     }
 
-    /// By when a revision was there. Of those before the first note nobody knows.
+    /// The time by which a revision existed. Unknown for revisions before the first sample.
     pub(super) fn time_of(&self, revision: i64) -> Option<u64> {
         let place = self.0.partition_point(|noted| noted.revision < revision);
         self.0.get(place).filter(|noted| place > 0 || noted.revision == revision).map(|noted| noted.millis)
     }
 
-    /// The last note, if it is from before this time.
+    /// Returns the last sample if it is older than `millis`.
     pub(super) fn ends_before(&self, millis: u64) -> Option<RevisionTime> {
         self.0.last().copied().filter(|last| last.millis < millis)
     }
 
-    /// The newest revision that was certainly there by then, also if the clock was set back later. The error is the cause.
+    /// The newest revision that certainly existed at `millis`, even if the clock was later set back. The error is a
+    /// message for the user.
     pub(super) fn revision_at(&self, millis: u64) -> Result<i64, String> {
         let first = self.0.first().ok_or("has no times of revisions, which only detcd notes: give --to-revision")?;
         let last = self.0.iter().take_while(|noted| noted.millis <= millis).last();
@@ -44,11 +45,11 @@ pub(super) fn text(millis: u64) -> String {
     detcd_server::log::timestamp(UNIX_EPOCH + Duration::from_millis(millis)).replace("000Z", "Z")
 }
 
-/// Milliseconds since 1970. Without its zone a time could be hours off, so it is refused.
+/// Parses a time into milliseconds since the Unix epoch. A time without a zone could be hours off, so it is rejected.
 pub(super) fn parse(text: &str) -> Result<u64, &'static str> {
     let text = text.trim().to_uppercase().replace("UTC", "Z");
     let text = if text.contains('T') { text } else { text.replacen(' ', "T", 1) }.replace(' ', "");
-    // Go's logs have colons in the time and none in the zone. Without any, both are ISO 8601.
+    // Go logs have colons in the time but not in the zone. Removing all separators gives the ISO 8601 basic format.
     let basic = text.split_once('T').map(|(day, time)| format!("{}T{}", day.replace('-', ""), time.replace(':', "")));
     let time = basic.and_then(|basic| OffsetDateTime::parse(&basic, &Iso8601::PARSING).ok());
     let millis = time.and_then(|time| u64::try_from((time.unix_timestamp_nanos() + 500) / 1_000_000).ok());

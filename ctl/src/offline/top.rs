@@ -1,4 +1,4 @@
-//! `top` of a file: its writes are all that no compaction has removed.
+//! The offline `top` command. Its write counts cover all revisions that have not been compacted.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use crate::output::Printer;
 use crate::output::text::size;
 use crate::usage::{self, Usage, UsageOptions};
 
-/// Shows what fills a store, its history included: prefixes, keys and leases.
+/// Shows storage use by prefix, key and lease, including history.
 #[derive(Args)]
 pub(super) struct Top {
-    /// A backup, or a data directory.
+    /// A backup file or a data directory.
     file: PathBuf,
     #[command(flatten)]
     options: UsageOptions,
@@ -28,7 +28,7 @@ impl Top {
         super::checksum::warn_of_damage(&source.path);
         source.scan(Bucket::Key.name(), &mut |key, value| {
             let (kind, kv) = source.change(key, value)?;
-            // A restore that bumps the revision leaves a row without a key.
+            // A restore with `--bump-revision` leaves a row with an empty key.
             if !kv.key.is_empty() && kv.key.starts_with(&self.options.prefix.0) {
                 usage.on_write(&kv.key, (kind == RowKind::Put).then_some(&kv.value), kv.lease.0);
             }

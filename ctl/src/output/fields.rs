@@ -1,4 +1,4 @@
-//! The format `fields`: a line `"Name" : value` for each fact.
+//! The `fields` output format: one `"Name" : value` line per field.
 
 use std::fmt::Display;
 
@@ -34,7 +34,7 @@ impl Fields {
         self.plain(name, text::quoted(value));
     }
 
-    /// The id of a member or a cluster.
+    /// Writes a member or cluster ID.
     pub(crate) fn id(&mut self, name: &str, id: u64) {
         self.plain(name, if self.is_hex { format!("{id:x}") } else { id.to_string() });
     }

@@ -1,4 +1,6 @@
-//! JSON as Go writes its structs, which is not what the gateway writes: numbers are numbers, enums too, and what is zero is left out.
+//! JSON output that matches Go's struct encoding.
+//!
+//! Unlike in the gateway's JSON, integers and enums are numbers. Zero values are omitted.
 
 use std::fmt::{self, Display};
 
@@ -8,13 +10,13 @@ use detcd_io::codec::json::go_json;
 use detcd_io::codec::wire::{self, Value};
 use detcd_proto::schema::{Field, Kind, METHODS, Message};
 
-/// A response whose fields are known.
+/// A response type whose schema can be looked up.
 pub(crate) trait Described: prost::Message + Sized {
-    /// The method that answers with it.
+    /// The gRPC method that returns this type.
     const METHOD: &'static str;
 }
 
-/// An object that keeps the order of its members. Their values are JSON already.
+/// A JSON object that preserves field order. Its values are already encoded as JSON.
 #[derive(Default)]
 pub(crate) struct Object(Vec<(&'static str, String)>);
 
@@ -47,7 +49,7 @@ pub(crate) fn array(items: impl IntoIterator<Item: Display>) -> String {
     format!("[{}]", items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(","))
 }
 
-/// As Go writes a slice that nothing was ever added to.
+/// Encodes an empty list as `null`, as Go does for a nil slice.
 pub(crate) fn array_or_null(items: impl IntoIterator<Item: Display>) -> String {
     Some(array(items)).filter(|json| json != "[]").unwrap_or_else(|| "null".to_owned())
 }
@@ -60,7 +62,7 @@ pub(crate) fn message(message: &impl Described) -> String {
     object(message, false).to_string()
 }
 
-/// The fields of a message; with `hex_ids`, the ids of members and clusters are hexadecimal text.
+/// Converts a message to a JSON object. With `hex_ids`, member and cluster IDs are hexadecimal strings.
 pub(crate) fn object<M: Described>(message: &M, hex_ids: bool) -> Object {
     let method = METHODS.iter().find(|method| method.path == M::METHOD).expect("only etcd's messages are printed");
     decode(method.output, &message.encode_to_vec(), hex_ids)
@@ -75,7 +77,7 @@ fn decode(schema: &Message, mut encoded: &[u8], hex_ids: bool) -> Object {
         object = match values.first() {
             None => object,
             Some(_) if field.is_repeated => object.with(field.name, array(values)),
-            // The only choice in responses is that of a transaction's.
+            // The only oneof in any response is that of a transaction's `ResponseOp`.
             Some(one) if field.oneof.is_some() => object.with("Response", Object::default().with(field.name, one)),
             Some(one) => object.with(field.name, one),
         };

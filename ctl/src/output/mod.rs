@@ -1,6 +1,7 @@
-//! What the tools print: one answer in the format that was asked for.
+//! Prints command output in the requested format.
 //!
-//! Invariant: no control character of a key, value or name reaches a terminal, unless `--raw` or `-w protobuf` asks for it.
+//! Invariant: control characters in keys, values and names never reach a terminal, except with `--raw` or `-w
+//! protobuf`.
 
 pub(crate) mod fields;
 pub(crate) mod json;
@@ -28,24 +29,24 @@ pub(crate) enum Format {
     Table,
 }
 
-/// How answers are printed.
+/// Output settings.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Printer {
     pub(crate) format: Format,
-    /// Keys and values, or ids, in hexadecimal.
+    /// Whether to print keys and values, or IDs, in hexadecimal.
     pub(crate) is_hex: bool,
-    /// Whether a person reads it.
+    /// Whether to format the output for a human reader.
     pub(crate) is_terminal: bool,
 }
 
-/// One answer. Its command offers each form that it has; only the one that was asked for is made.
+/// The output of a command. The command offers each format that it supports, and only the requested one is rendered.
 #[must_use]
 pub(crate) struct Answer {
     printer: Printer,
     bytes: Option<Vec<u8>>,
 }
 
-/// The simple form.
+/// Builds output in the `simple` format.
 pub(crate) struct Lines {
     printer: Printer,
     bytes: Vec<u8>,
@@ -82,7 +83,7 @@ impl Answer {
         })
     }
 
-    /// A simple form of one line.
+    /// Offers a single line as the `simple` format.
     pub(crate) fn line(self, line: impl AsRef<[u8]>) -> Self {
         self.simple(|lines| lines.line(line))
     }
@@ -99,12 +100,12 @@ impl Answer {
         self.offer(Format::Json, |_| (make() + "\n").into())
     }
 
-    /// JSON and protobuf of a message as it is, unless they were offered before.
+    /// Offers the message as JSON and as protobuf, unless that format was already offered.
     pub(crate) fn message(self, message: &impl json::Described) -> Self {
         self.json(|| json::message(message)).offer(Format::Protobuf, |_| message.encode_to_vec())
     }
 
-    /// A table, and its rows with commas as the simple form, unless one was offered before.
+    /// Offers a table, and its comma-separated rows as the `simple` format, unless that format was already offered.
     pub(crate) fn rows(self, head: &[&str], rows: &[Vec<String>]) -> Self {
         let answer = self.simple(|lines| rows.iter().for_each(|row| lines.line(row.join(", "))));
         answer.table(|| table::boxed(head, rows))
@@ -150,7 +151,7 @@ impl Lines {
     }
 }
 
-/// To standard output, at once.
+/// Writes to stdout and flushes.
 pub(crate) fn print(bytes: &[u8]) -> Outcome {
     let mut out = io::stdout().lock();
     out.write_all(bytes).and_then(|()| out.flush()).map_err(|error| match error.kind() {
@@ -159,13 +160,13 @@ pub(crate) fn print(bytes: &[u8]) -> Outcome {
     })
 }
 
-/// A line that is the same in all formats.
+/// Prints a line regardless of the output format.
 pub(crate) fn print_line(line: impl AsRef<[u8]>) -> Outcome {
     Printer::new("simple", false, false)?.answer().line(line).print()
 }
 
-/// A line on standard error.
+/// Prints a line to stderr, with control characters escaped.
 pub(crate) fn note(line: impl AsRef<[u8]>) {
-    // There is nobody else to tell.
+    // There is nowhere to report a failure to write to stderr.
     let _ = writeln!(io::stderr(), "{}", text::harmless(line.as_ref()));
 }

@@ -1,4 +1,4 @@
-//! One line on a terminal that says how far long work has come. Where standard error is no terminal, nothing.
+//! A one-line progress indicator for long operations. It prints nothing if stderr is not a terminal.
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::time::{Duration, Instant};
@@ -9,10 +9,10 @@ use super::text;
 
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// The line goes when this is dropped.
+/// The progress line is cleared on drop.
 pub(crate) struct Progress {
     work: &'static str,
-    /// When the line is drawn next; `None` for never.
+    /// The earliest time of the next redraw; `None` if the indicator is disabled.
     due: Option<Instant>,
 }
 
@@ -32,7 +32,7 @@ impl Progress {
         self.show(|| format!("{} of {}", text::size(done), text::size(total)));
     }
 
-    /// Counts the seconds of work that tells nothing else.
+    /// Shows the elapsed seconds while awaiting work that reports no progress of its own.
     pub(crate) async fn during<T>(mut self, work: impl Future<Output = T>) -> T {
         let (began, mut work) = (Instant::now(), std::pin::pin!(work));
         loop {
@@ -53,6 +53,6 @@ impl Drop for Progress {
 }
 
 fn draw(line: &str) {
-    // The work does not depend on it.
+    // A failure to draw must not fail the operation.
     let _ = write!(io::stderr(), "\r\x1b[K{line}");
 }

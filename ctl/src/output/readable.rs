@@ -1,15 +1,15 @@
-//! Values for people: JSON is indented, and an object of Kubernetes is shown field by field.
+//! Pretty-prints values: JSON is indented, and Kubernetes objects are shown field by field.
 
 use detcd_io::codec::wire::{self, Value};
 use serde::de::IgnoredAny;
 
 use super::text;
 
-/// What Kubernetes writes before an object in protobuf.
+/// The prefix of a protobuf-encoded Kubernetes object.
 const KUBERNETES: &[u8] = b"k8s\0";
-/// And before an encrypted one.
+/// The prefix of an encrypted Kubernetes object.
 const ENCRYPTED: &[u8] = b"k8s:enc:";
-/// Nothing is indented further.
+/// The maximum indentation and nesting depth.
 const DEPTH_MAX: usize = 24;
 
 pub(super) fn value(value: &[u8]) -> String {
@@ -25,7 +25,7 @@ pub(super) fn value(value: &[u8]) -> String {
     }
 }
 
-/// Changes only white space: a parser would reorder keys and round numbers.
+/// Changes only whitespace, because a parser would reorder keys and round numbers.
 fn indented(json: &str) -> String {
     let (mut out, mut depth, mut is_text, mut is_escaped, mut last) = (String::new(), 0, false, false, ' ');
     for letter in json.chars() {
@@ -53,7 +53,7 @@ fn new_line(depth: usize, out: &mut String) {
     out.push_str(&"  ".repeat(depth.min(DEPTH_MAX)));
 }
 
-/// The envelope names the type. The names of fields are not stored, so their numbers stand for them.
+/// The envelope gives the object's type. Field names are not stored, so field numbers are shown instead.
 fn kubernetes(envelope: &[u8]) -> Option<String> {
     let [(1, Value::Bytes(named)), (2, Value::Bytes(object)), ..] = fields(envelope)?[..] else { return None };
     let [(1, Value::Bytes(version)), (2, Value::Bytes(kind))] = fields(named)?[..] else { return None };
@@ -71,7 +71,7 @@ fn fields(mut message: &[u8]) -> Option<Vec<(u64, Value<'_>)>> {
 }
 
 fn tree(message: &[(u64, Value<'_>)], depth: usize, out: &mut String) {
-    // Kubernetes writes empty fields, too.
+    // Kubernetes also encodes empty fields; skip them.
     for (number, value) in message.iter().filter(|(_, value)| *value != Value::Bytes(b"")) {
         new_line(depth, out);
         out.push_str(&format!("{number}:"));

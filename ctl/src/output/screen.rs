@@ -1,8 +1,8 @@
-//! A terminal's window, for reports that are drawn again and again: what does not fit must not push the beginning out.
+//! Fits a repeatedly redrawn report into the terminal window, so that its first lines do not scroll away.
 
 use unicode_width::UnicodeWidthStr as _;
 
-/// The room for a report.
+/// The terminal area available to a report.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Screen {
     pub(crate) rows: usize,
@@ -10,27 +10,28 @@ pub(crate) struct Screen {
 }
 
 impl Screen {
-    /// That of standard output, if it tells its size.
+    /// Returns the size of stdout's terminal, if it reports one.
     pub(crate) fn of_output() -> Option<Self> {
         let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok()?;
-        // The last row is the cursor's.
+        // Reserve the last row for the cursor.
         let screen = Self { rows: usize::from(size.ws_row).checked_sub(1)?, columns: size.ws_col.into() };
         (screen.columns > 0).then_some(screen)
     }
 
-    /// What is left above these lines. They may have no more than half of it; answers how many of them fit there.
+    /// Reserves up to half of the screen for footer `lines`. Returns the remaining area and the number of lines that
+    /// fit.
     pub(crate) fn above(self, lines: &[String]) -> (Self, usize) {
         let half = Self { rows: self.rows / 2, ..self };
         let (fitting, rows) = half.fitting(lines.iter().map(String::as_str));
         (Self { rows: self.rows - rows, ..self }, fitting)
     }
 
-    /// The first lines of a text, as many as fit.
+    /// Returns as many leading lines of `text` as fit.
     pub(crate) fn cut(self, text: &str) -> String {
         text.split_inclusive('\n').take(self.fitting(text.lines()).0).collect()
     }
 
-    /// How many of the lines fit, and the rows that those take. A long one takes several.
+    /// Returns the number of lines that fit and the rows that they occupy. A long line wraps over several rows.
     fn fitting<'a>(self, lines: impl Iterator<Item = &'a str>) -> (usize, usize) {
         let ends = lines.scan(0, |end, line| {
             *end += line.width().div_ceil(self.columns).max(1);

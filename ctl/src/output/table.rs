@@ -1,4 +1,4 @@
-//! Tables: in boxes, as etcd's tools draw them, and in bare columns.
+//! Renders tables, either boxed like those of etcd's tools or as plain columns.
 
 use unicode_width::UnicodeWidthStr as _;
 
@@ -8,7 +8,7 @@ fn widths(head: &[&str], rows: &[Vec<String>]) -> Vec<usize> {
     head.iter().enumerate().map(widest).collect()
 }
 
-/// Heads in the middle of their columns, cells at their right.
+/// Draws a boxed table with centered headers and right-aligned cells.
 pub(crate) fn boxed(head: &[&str], rows: &[Vec<String>]) -> String {
     let widths = widths(head, rows);
     let rule = |left: &str, middle: &str, right: &str| {
@@ -27,7 +27,7 @@ pub(crate) fn boxed(head: &[&str], rows: &[Vec<String>]) -> String {
     text + &rule("└", "┴", "┘")
 }
 
-/// Figures at the right of their columns, and last a name of any length.
+/// Draws right-aligned columns without borders. The last column is unpadded, for names of any length.
 pub(crate) fn bare(head: &[&str], rows: &[Vec<String>]) -> String {
     let mut widths = widths(head, rows);
     widths[head.len() - 1] = 0;

@@ -1,10 +1,10 @@
-//! Bytes, sizes and times as text, in the forms that Go's tools have.
+//! Formats bytes, sizes and durations as Go's tools do.
 
 use std::time::Duration;
 
 use detcd_server::flags::value::format_duration;
 
-/// What stands behind a backslash, and for what.
+/// Pairs of the character after a backslash and the byte that it represents.
 pub(crate) const ESCAPES: [(u8, u8); 9] =
     [(b'a', 7), (b'b', 8), (b't', 9), (b'n', 10), (b'v', 11), (b'f', 12), (b'r', 13), (b'"', b'"'), (b'\\', b'\\')];
 
@@ -12,22 +12,22 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect()
 }
 
-/// In double quotes, as Go's `%q`.
+/// Quotes and escapes like Go's `%q`.
 pub(crate) fn quoted(bytes: impl AsRef<[u8]>) -> String {
     format!("\"{}\"", escaped(bytes.as_ref(), |letter| is_printable(letter) && !matches!(letter, '"' | '\\')))
 }
 
-/// Text that a terminal shows and does not obey.
+/// Escapes the characters that a terminal would interpret, except newline and tab.
 pub(crate) fn harmless(bytes: &[u8]) -> String {
     escaped(bytes, |letter| match letter {
         '\n' | '\t' => true,
-        // These turn the direction of writing.
+        // Unicode bidirectional control characters.
         '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => false,
         _ => !letter.is_control(),
     })
 }
 
-/// The same on one line.
+/// Escapes all non-printable characters, including newlines.
 pub(crate) fn one_line(bytes: &[u8]) -> String {
     escaped(bytes, is_printable)
 }
@@ -36,7 +36,7 @@ fn is_printable(letter: char) -> bool {
     if letter.is_ascii() {
         return !letter.is_ascii_control();
     }
-    // Rust escapes what Go does, and accents only at the beginning of a text.
+    // Rust escapes the same characters as Go, plus a combining mark at the start of a string; hence the leading 'a'.
     String::from_iter(['a', letter]).escape_debug().count() == 2
 }
 
@@ -68,7 +68,7 @@ pub(crate) fn duration(time: Duration) -> String {
     format_duration(i64::try_from(time.as_nanos()).unwrap_or(i64::MAX))
 }
 
-/// A length as people say it: three digits at most and a decimal unit.
+/// Formats a byte count with a decimal unit and about three significant digits at most.
 pub(crate) fn size(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
     if bytes < 10 {

@@ -1,4 +1,4 @@
-//! Databases that etcd wrote, and their rows.
+//! Helpers for reading the golden databases that etcd wrote.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ pub(crate) fn golden(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/golden").join(path)
 }
 
-/// All rows of a database file, by table and key.
+/// All rows of a database file, by bucket and key.
 pub(crate) fn rows(path: &Path) -> Rows {
     let mut rows = Rows::new();
     now(database::read(&RealDisk::default(), path, &mut |table, key, value| {

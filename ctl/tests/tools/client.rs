@@ -1,4 +1,4 @@
-//! Members that hang, die and come back under the client.
+//! Tests of the client against members that hang, die and restart.
 
 use crate::member::{Member, eventually};
 
@@ -30,7 +30,7 @@ fn a_watch_tells_each_change_once_across_a_restart_that_ends_its_token() {
     let watch = member.spawn("detcdctl --user root:r watch a --rev 1 2>errors", "seen");
     eventually(|| member.read("seen") == "PUT\na\n1\n");
     watch.signal("STOP");
-    // So that no replay of the log brings the token back.
+    // Persist the store, so that WAL replay does not recreate the token.
     member.run("detcdctl --user root:r compaction 2 --physical");
     member.start("--data-dir d");
     member.run("detcdctl --user root:r put a 2");

@@ -1,4 +1,4 @@
-//! Commands of etcdutl on the stores of detcd, which etcdutl cannot read.
+//! Tests of the etcdutl commands on detcd stores, which etcdutl itself cannot read.
 
 use crate::member::Member;
 
@@ -28,7 +28,7 @@ fn a_store_is_hashed_defragmented_migrated_and_restored_but_not_under_its_member
     }
 }
 
-/// What the real etcdutl 3.7.3 prints of the same files.
+/// The expected output is what etcdutl 3.7.3 prints for the same files.
 #[test]
 fn a_status_is_printed_as_etcdutl_prints_it() {
     let status = |words: &str| Member::stopped().run(&format!("detcdutl snapshot status \"$GOLDEN\"/{words}"));

@@ -1,4 +1,6 @@
-//! Both tools as processes, with real members: what only they can do. `make conformance` compares the rest with etcd's tools.
+//! End-to-end tests that run both tools as processes against real members.
+//!
+//! They cover features that only these tools have. `make conformance` compares the rest with etcd's tools.
 #![allow(clippy::unwrap_used)]
 
 mod client;

@@ -1,4 +1,4 @@
-//! A real detcd in a directory of its own, on sockets in that directory, and the tools beside it.
+//! Test harness that runs a real detcd in a temporary directory, on Unix sockets there, and runs the tools against it.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ pub(crate) struct Member {
     root: TempDir,
 }
 
-/// Killed when dropped.
+/// A child process that is killed on drop.
 pub(crate) struct Running(Child);
 
 impl Running {
@@ -47,14 +47,14 @@ impl Member {
         Self { process: None, root: tempfile::tempdir().unwrap() }
     }
 
-    /// On the data directory `d`.
+    /// Starts a member on the data directory `d`.
     pub(crate) fn new() -> Self {
         let mut member = Self::stopped();
         member.start("--data-dir d");
         member
     }
 
-    /// Kills the one that runs.
+    /// Kills the running member, if any, and starts a new one with `flags`.
     pub(crate) fn start(&mut self, flags: &str) {
         self.kill();
         self.run("detcd --version || { echo 'build it first: cargo build -p detcd-server' >&2; false; }");
@@ -95,13 +95,13 @@ impl Member {
         shell
     }
 
-    /// One program, with both of its outputs in a file.
+    /// Spawns one program, with its stdout and stderr redirected to the file `output`.
     pub(crate) fn spawn(&self, command: &str, output: &str) -> Running {
         let file = File::create(self.path(output)).unwrap();
         Running(self.shell(&format!("exec {command}")).stderr(file.try_clone().unwrap()).stdout(file).spawn().unwrap())
     }
 
-    /// The output of a script that must succeed.
+    /// Runs a script that must succeed, and returns its stdout.
     #[track_caller]
     pub(crate) fn run(&self, script: &str) -> String {
         let output = self.shell(script).output().unwrap();

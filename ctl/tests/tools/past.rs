@@ -1,4 +1,4 @@
-//! Back to the moment before a mistake.
+//! Tests of point-in-time restore.
 
 use crate::member::{Member, eventually};
 

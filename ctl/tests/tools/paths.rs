@@ -1,4 +1,4 @@
-//! Paths are bytes: the member and both tools use the file that was named, also if its name is not UTF-8.
+//! Tests that the server and both tools treat paths as bytes, so that non-UTF-8 file names work.
 
 use crate::member::{Member, eventually};
 

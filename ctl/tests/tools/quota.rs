@@ -1,4 +1,4 @@
-//! Quotas by prefix, as an administrator and the teams meet them.
+//! Tests of per-prefix quotas, from the perspective of administrators and tenants.
 
 use crate::member::{Member, eventually};
 

@@ -1,4 +1,4 @@
-//! `top`, `diagnose` and the explained status.
+//! Tests of `top`, `diagnose` and `endpoint status --explain`.
 
 use serde_json::{Value, json};
 

@@ -1,8 +1,12 @@
-//! What the fuzzer calls, and the stable tests too: any bytes as a database file.
+//! Fuzz entry point that reads arbitrary bytes as a bbolt file. Tests on the stable toolchain call it too.
 //!
-//! The invariants it checks, whatever the bytes: reading ends, without a panic, in rows or in an error that names the place; rows are in order, and not more of them than the
-//! bytes can hold; what was read, written as a new file and read again is the same. Since a meta is nothing without its checksum, the bytes are tried as they are and then with metas
-//! that check out, for large pages and for small ones.
+//! Invariants checked for every input:
+//! - Reading terminates without a panic, with either rows or an error that gives the offset.
+//! - Rows are sorted, and there are no more of them than the input can hold.
+//! - Writing the rows to a new file and reading them back gives the same rows.
+//!
+//! A meta page with a bad checksum is rejected at once. The input is therefore tried as is, and then with valid meta
+//! pages patched in for a large and a small page size.
 
 use std::path::{Path, PathBuf};
 
@@ -16,27 +20,27 @@ use crate::disk::{Access, Disk, MemoryDisk};
 use crate::fault::Fault;
 use crate::wal::fuzz::ready;
 
-/// What became of the bytes.
+/// The result of reading the input.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Outcome {
-    /// They are a database.
+    /// The input is a valid database.
     Read {
-        /// How many buckets.
+        /// Number of buckets.
         buckets: usize,
-        /// How many rows in all.
+        /// Total number of rows.
         rows: usize,
     },
-    /// They are not, and this is what an operator would read.
+    /// The input was rejected with this operator-facing message.
     Refused(String),
 }
 
-/// Buckets and rows in the order of their file.
+/// Buckets and their rows, in file order.
 pub(crate) type Found = Vec<(Bytes, Vec<(Bytes, Bytes)>)>;
 
-/// Takes the bytes for a database, and answers for them as they are.
+/// Checks the input and its patched variants. Returns the outcome for the unmodified input.
 ///
 /// # Panics
-/// If one of the promises above is broken: then there is a bug.
+/// If one of the module's invariants is violated, which is a bug.
 #[must_use]
 pub fn read(bytes: &[u8]) -> Outcome {
     let outcome = check(bytes.to_vec());
@@ -46,7 +50,7 @@ pub fn read(bytes: &[u8]) -> Outcome {
     outcome
 }
 
-/// The bytes with metas that check out, as far as there is room for them.
+/// Returns a copy with valid meta pages patched in, as far as the input is long enough for them.
 pub(crate) fn sealed(bytes: &[u8], page_bytes: usize) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
     let pages = (bytes.len() / page_bytes) as u64;
@@ -76,7 +80,7 @@ fn check(bytes: Vec<u8>) -> Outcome {
     let rows = found.iter().map(|(_, rows)| rows.len()).sum::<usize>();
     assert!(found.is_sorted_by(|(one, _), (next, _)| one < next));
     assert!(found.iter().all(|(_, rows)| rows.is_sorted_by(|(one, _), (next, _)| one < next)));
-    // Two buckets may name one tree; no bucket has more rows than fit.
+    // Two buckets may share one tree, so the bound on rows holds per bucket.
     assert!(found.iter().all(|(_, rows)| rows.len() <= len / ELEMENT_BYTES));
     let outcome = Outcome::Read { buckets: found.len(), rows };
     assert_eq!(self::found(written(&found)).expect("we wrote it"), found, "written and read again");
@@ -100,7 +104,7 @@ pub(crate) fn found(bytes: Vec<u8>) -> Result<Found, Fault> {
     })
 }
 
-/// The file of these buckets.
+/// Encodes these buckets as a bbolt file.
 pub(crate) fn written(found: &Found) -> Vec<u8> {
     let mut writer = Writer::new();
     for (name, rows) in found {

@@ -1,41 +1,48 @@
-//! etcd's database file: the format in which a database crosses a border.
+//! Reads and writes bbolt, etcd's database format, which is used whenever a database is exchanged with etcd or its
+//! tools.
 //!
-//! A bbolt file is a B+ tree of pages: two metas, then branches and leaves; a leaf of the root tree holds one bucket an element, and a bucket is a tree of its own, or,
-//! if it is small, a leaf inside that element. Here are a reader that trusts nothing it reads ([`read`]) and a writer that makes a file in one pass from sorted rows
-//! ([`mod@write`]); neither changes a file in place. Reading order: this page (metas), [`page`], [`read`], [`mod@write`]. Facts: bbolt 1.5's format, version 2.
+//! A bbolt file is a B+ tree of pages: two meta pages, followed by branch and leaf pages. Each element of a leaf in the
+//! root tree holds one bucket. A bucket is a tree of its own or, if small, a leaf stored inline in that element.
+//!
+//! The implementation follows format version 2, as written by bbolt 1.5. It never modifies a file in place.
+//!
+//! Reading order:
+//! - This file: meta pages.
+//! - [`page`]: page headers and elements.
+//! - [`read`]: a reader that validates all input.
+//! - [`mod@write`]: a one-pass writer for sorted rows.
 
 pub mod fuzz;
 pub mod page;
 pub mod read;
 pub mod write;
 
-/// What every meta begins with.
+/// The magic number at the start of every meta record.
 const MAGIC: u32 = 0xED0C_DAED;
-/// The format's version.
 const VERSION: u32 = 2;
-/// Bytes of a meta behind its page's header.
+/// Size of the meta record, which follows the page header.
 const META_BYTES: usize = 64;
-/// Says in a meta that the list of free pages is not stored.
+/// The freelist page ID that means the freelist is not persisted.
 const NO_FREELIST: u64 = u64::MAX;
-/// The sizes that pages may have.
+/// The range of valid page sizes.
 const PAGE_BYTES_MIN: u32 = 1024;
 const PAGE_BYTES_MAX: u32 = 65_536;
 
-/// What a meta page says.
+/// The contents of a meta page.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Meta {
-    /// Bytes of every page of the file.
+    /// The page size of the file.
     pub page_bytes: u32,
-    /// The page of the root tree.
+    /// Page ID of the root tree's root.
     pub root: u64,
-    /// The first page that was never used: what lies behind is to be ignored.
+    /// The first page ID that was never allocated. Data from there on is ignored.
     pub high_water: u64,
-    /// The transaction that wrote it. Of two valid metas the newer one counts.
+    /// The transaction that wrote this meta page. Of two valid ones, the higher `txid` wins.
     pub txid: u64,
 }
 
 impl Meta {
-    /// Reads a meta from a page. `None` if it is none that bbolt would take.
+    /// Parses a meta page. Returns `None` if bbolt would reject it.
     #[must_use]
     pub fn parse(page: &[u8]) -> Option<Self> {
         let meta = page.get(page::HEADER_BYTES..page::HEADER_BYTES + META_BYTES)?;
@@ -49,7 +56,7 @@ impl Meta {
         is_sound.then_some(Self { page_bytes, root: u64_at(16)?, high_water: u64_at(40)?, txid: u64_at(48)? })
     }
 
-    /// The page that holds it.
+    /// Encodes this meta record as a full page with the ID `pgid`.
     #[must_use]
     pub fn page(&self, pgid: u64) -> Vec<u8> {
         let mut page = page::Header { pgid, flags: page::META, count: 0, overflow: 0 }.encode().to_vec();
@@ -68,7 +75,7 @@ impl Meta {
     }
 }
 
-/// FNV-1a with 64 bits.
+/// 64-bit FNV-1a.
 fn checksum(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
 }

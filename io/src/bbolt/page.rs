@@ -1,32 +1,32 @@
-//! One page: a header, an array of elements, and the bytes that they point to.
+//! The layout of a bbolt page: a header, an array of elements, and the key and value bytes that they point to.
 //!
-//! Invariant: whatever the bytes, an element that is handed out lies inside its page.
+//! Invariant: for any input, a returned element lies within its page.
 
 use bytes::Bytes;
 
-/// Bytes of a page's header.
+/// Size of a page header.
 pub const HEADER_BYTES: usize = 16;
-/// Bytes of an element, of a branch or a leaf.
+/// Size of a branch or leaf element.
 pub const ELEMENT_BYTES: usize = 16;
-/// The page holds keys and the pages below them.
+/// Page flag: the page holds keys and child page IDs.
 pub const BRANCH: u16 = 0x01;
-/// The page holds keys and values.
+/// Page flag: the page holds keys and values.
 pub const LEAF: u16 = 0x02;
-/// The page holds a meta.
+/// Page flag: the page holds a meta record.
 pub const META: u16 = 0x04;
-/// The element of a leaf holds a bucket.
+/// Leaf element flag: the value is a bucket.
 pub const BUCKET: u32 = 0x01;
 
 /// A page's header.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Header {
-    /// The page's number; zero inside an element.
+    /// The page ID; zero for an inline page.
     pub pgid: u64,
-    /// What it is.
+    /// The page type.
     pub flags: u16,
-    /// How many elements it has.
+    /// Number of elements.
     pub count: u16,
-    /// How many pages after it belong to it.
+    /// Number of overflow pages that follow this page.
     pub overflow: u32,
 }
 
@@ -52,7 +52,7 @@ impl Header {
         })
     }
 
-    /// Its bytes.
+    /// Encodes the header in little-endian byte order.
     #[must_use]
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
         let mut bytes = [0; HEADER_BYTES];
@@ -64,34 +64,32 @@ impl Header {
     }
 }
 
-/// A key of a branch, and the page below it.
+/// A branch element: a separator key and its child page.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct BranchElement {
-    /// The first key below.
+    /// The first key in the child's subtree.
     pub key: Bytes,
-    /// The page below.
+    /// The child's page ID.
     pub child: u64,
 }
 
-/// A key and value of a leaf.
+/// A leaf element: one key and value.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct LeafElement {
     /// Whether the value is a bucket.
     pub is_bucket: bool,
-    /// The key.
     pub key: Bytes,
-    /// The value.
     pub value: Bytes,
 }
 
-/// What of the page lies at `position` of the element at `at`.
+/// Returns `len` bytes at `position`, which is relative to the element at offset `at`. `None` if they exceed the page.
 fn part(page: &Bytes, at: usize, position: u32, len: u32) -> Option<Bytes> {
     let start = at.checked_add(position as usize)?;
     let end = start.checked_add(len as usize)?;
     if end <= page.len() { Some(page.slice(start..end)) } else { None }
 }
 
-/// The element `place` of a branch.
+/// Decodes the element at `place` of a branch page.
 #[must_use]
 pub fn branch_element(page: &Bytes, place: usize) -> Option<BranchElement> {
     let at = HEADER_BYTES + place * ELEMENT_BYTES;
@@ -99,7 +97,7 @@ pub fn branch_element(page: &Bytes, place: usize) -> Option<BranchElement> {
     Some(BranchElement { key: part(page, at, position, key_len)?, child: u64_at(page, at + 8)? })
 }
 
-/// The element `place` of a leaf.
+/// Decodes the element at `place` of a leaf page.
 #[must_use]
 pub fn leaf_element(page: &Bytes, place: usize) -> Option<LeafElement> {
     let at = HEADER_BYTES + place * ELEMENT_BYTES;

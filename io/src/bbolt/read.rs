@@ -1,8 +1,10 @@
-//! Reading a bbolt file, page by page, in bounded memory.
+//! Reads a bbolt file page by page, in bounded memory.
 //!
-//! Nothing is believed: both metas are weighed, every page is checked against the file's own bounds, keys must rise, and a walk that would visit more pages than there
-//! are ends in an error. What is wrong is told with the file, the byte and the cause. Invariant: no input makes it panic, loop, or hold more than one
-//! path of pages.
+//! All input is validated. Both meta pages are checked, every page must lie within the file's bounds, keys must be
+//! strictly ascending, and a traversal that would visit more pages than the file has fails. Errors give the file, the
+//! byte offset and the cause.
+//!
+//! Invariant: no input makes the reader panic, loop forever, or hold more than one root-to-leaf path of pages.
 
 use std::path::PathBuf;
 
@@ -13,17 +15,17 @@ use super::page::{self, BRANCH, HEADER_BYTES, Header, LEAF};
 use crate::disk::File;
 use crate::fault::Fault;
 
-/// Pages one above the other.
+/// Maximum tree depth.
 const DEPTH_MAX: usize = 32;
-/// Bytes of one page with all its overflow.
+/// Maximum size of one page, including its overflow pages.
 const RUN_BYTES_MAX: u64 = 1 << 30;
-/// Buckets in a file. etcd has eleven.
+/// Maximum number of buckets in a file. etcd has eleven.
 const BUCKETS_MAX: usize = 1_000;
 
-/// The most that is read ahead, where pages follow each other.
+/// Maximum read-ahead for consecutive pages.
 const WINDOW_BYTES_MAX: usize = 64 << 10;
 
-/// An open file.
+/// An open bbolt file.
 #[derive(Debug)]
 pub struct Reader<F> {
     file: F,
@@ -32,35 +34,34 @@ pub struct Reader<F> {
     run_bytes_max: u64,
 }
 
-/// Where a bucket's tree begins.
+/// The location of a bucket's root page.
 #[derive(Clone, Debug, Eq, PartialEq)]
 enum Root {
     Page(u64),
-    /// A leaf inside the element, and where that lies, for error texts.
+    /// An inline leaf, and a file offset for error messages.
     Inline(Bytes, u64),
 }
 
 /// A bucket of the file.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Bucket {
-    /// Its name.
     pub name: Bytes,
     root: Root,
 }
 
-/// A walk through a bucket, in the order of its keys.
+/// Iterates over the rows of a bucket in key order.
 #[derive(Debug)]
 pub struct Cursor<'a, F> {
     reader: &'a Reader<F>,
     path: Vec<Level>,
     last: Option<Bytes>,
-    /// Pages that may still be read: a tree has no page twice.
+    /// The number of pages that may still be read. A valid tree contains no page twice, so this bounds cycles.
     pages_left: u64,
     start: Option<Root>,
     window: Window,
 }
 
-/// What was read last.
+/// The read-ahead buffer: the most recently read range of the file.
 #[derive(Debug)]
 struct Window {
     offset: u64,
@@ -70,17 +71,17 @@ struct Window {
 #[derive(Debug)]
 struct Level {
     page: Bytes,
-    /// Where the page lies in the file.
+    /// The page's offset in the file.
     offset: u64,
     header: Header,
     next: usize,
 }
 
 impl<F: File> Reader<F> {
-    /// Opens a file. `path` is for error texts.
+    /// Opens a bbolt file. `path` is used in error messages.
     ///
     /// # Errors
-    /// The file cannot be read, or has no valid meta, or is shorter than it says.
+    /// The file cannot be read, has no valid meta page, or is shorter than its meta page claims.
     pub async fn open(file: F, path: PathBuf) -> Result<Self, Fault> {
         let Some(meta) = Self::read_meta(&file, &path).await? else {
             let cause = "no valid meta page: not a bbolt database, or both metas are damaged".to_owned();
@@ -95,11 +96,11 @@ impl<F: File> Reader<F> {
         Ok(reader)
     }
 
-    /// The newer of the valid metas.
+    /// Returns the valid meta page with the highest transaction ID.
     async fn read_meta(file: &F, path: &std::path::Path) -> Result<Option<Meta>, Fault> {
         let first = read_some(file, path, 0, 4096).await?;
         let first = Meta::parse(&first);
-        // Without the first one the second may lie at any page size.
+        // If the first meta page is invalid, the page size is unknown, so try every possible offset for the second.
         let places = match first {
             Some(meta) => vec![u64::from(meta.page_bytes)],
             None => (0..7).map(|power| 1024_u64 << power).collect(),
@@ -117,13 +118,13 @@ impl<F: File> Reader<F> {
         Ok(newest)
     }
 
-    /// Lowers the limit on a page with its overflow, which is read into memory whole.
+    /// Lowers the size limit for a page and its overflow pages, which are read into memory together.
     #[must_use]
     pub fn limit_pages(self, bytes_max: u64) -> Self {
         Self { run_bytes_max: self.run_bytes_max.min(bytes_max), ..self }
     }
 
-    /// The meta in force.
+    /// The active meta page.
     #[must_use]
     pub const fn meta(&self) -> Meta {
         self.meta
@@ -133,10 +134,10 @@ impl<F: File> Reader<F> {
         Fault::Corrupt { file: self.path.clone(), offset, cause: cause.into() }
     }
 
-    /// Every bucket of the file, in the order of their names.
+    /// Returns all buckets, sorted by name.
     ///
     /// # Errors
-    /// The file cannot be read, or is damaged.
+    /// The file cannot be read or is corrupt.
     pub async fn buckets(&self) -> Result<Vec<Bucket>, Fault> {
         let mut cursor = self.cursor(Root::Page(self.meta.root));
         let mut buckets = Vec::new();
@@ -157,7 +158,7 @@ impl<F: File> Reader<F> {
         Ok(buckets)
     }
 
-    /// A walk through a bucket.
+    /// Returns a cursor over the rows of a bucket.
     #[must_use]
     pub fn rows(&self, bucket: &Bucket) -> Cursor<'_, F> {
         self.cursor(bucket.root.clone())
@@ -174,7 +175,7 @@ impl<F: File> Reader<F> {
         }
     }
 
-    /// Up to `len` bytes at `offset`. The window grows while reads go on where it ends.
+    /// Reads up to `len` bytes at `offset`. The read-ahead window doubles while reads are sequential.
     async fn read(&self, window: &mut Window, offset: u64, len: usize) -> Result<Bytes, Fault> {
         let start = offset.checked_sub(window.offset).and_then(|start| usize::try_from(start).ok());
         let ahead = match start.filter(|start| *start <= window.bytes.len()) {
@@ -186,7 +187,7 @@ impl<F: File> Reader<F> {
         Ok(window.bytes.slice(..len.min(window.bytes.len())))
     }
 
-    /// Reads a page with its overflow.
+    /// Reads a page, including its overflow pages.
     async fn page(&self, window: &mut Window, pgid: u64) -> Result<Level, Fault> {
         let page_bytes = u64::from(self.meta.page_bytes);
         if pgid < 2 || self.meta.high_water <= pgid {
@@ -215,10 +216,10 @@ impl<F: File> Reader<F> {
 }
 
 impl<F: File> Cursor<'_, F> {
-    /// The next row; `None` at the end.
+    /// Returns the next row, or `None` at the end.
     ///
     /// # Errors
-    /// The file cannot be read, or is damaged.
+    /// The file cannot be read or is corrupt.
     pub async fn next(&mut self) -> Result<Option<(Bytes, Bytes)>, Fault> {
         match self.advance().await? {
             Some((element, offset)) if element.is_bucket => {
@@ -229,7 +230,7 @@ impl<F: File> Cursor<'_, F> {
         }
     }
 
-    /// Where in the file the page of the last row lies.
+    /// The file offset of the page that holds the most recently returned row.
     #[must_use]
     pub fn offset(&self) -> u64 {
         self.path.last().map_or(0, |level| level.offset)
@@ -290,7 +291,7 @@ impl<F: File> Cursor<'_, F> {
     }
 }
 
-/// Up to `len` bytes at `offset`: fewer at the end of the file.
+/// Reads `len` bytes at `offset`, or fewer at the end of the file.
 async fn read_some<F: File>(file: &F, path: &std::path::Path, offset: u64, len: usize) -> Result<Vec<u8>, Fault> {
     let mut bytes = vec![0; len];
     let mut read = 0;

@@ -1,29 +1,31 @@
-//! Writing a bbolt file in one pass, from buckets and rows that come in order.
+//! Writes a bbolt file in one pass from sorted buckets and rows.
 //!
-//! Trees are built from the bottom: a leaf is written when it is full, its first key goes into the branch above, and so on. So only one page of each level is in memory, however
-//! large the file. Bytes gather in a buffer that the caller takes and writes one behind the other; the metas come last and belong to the front. Invariant: a file
-//! is valid from the moment its metas are written, and not before.
+//! Trees are built bottom-up: a full leaf is written, its first key is added to the parent branch, and so on. Only one
+//! page per level is in memory, whatever the file size. Pages accumulate in a buffer, which the caller drains and
+//! writes sequentially. The meta pages are produced last and belong at the start of the file.
+//!
+//! Invariant: the file becomes valid only when its meta pages are written.
 
 use super::page::{BRANCH, BUCKET, ELEMENT_BYTES, HEADER_BYTES, Header, LEAF};
 use super::{META_BYTES, Meta};
 
-/// Bytes of a page, as on the machines that etcd runs on most.
+/// The page size, the same as on most machines that run etcd.
 pub const PAGE_BYTES: usize = 4096;
-/// How full a page gets before the next one begins: bbolt's measure for rows that come in order.
+/// The fill threshold at which a new page starts: bbolt's 90% for sequential inserts.
 const FILL_BYTES: usize = PAGE_BYTES / 10 * 9;
-/// A bucket that is no larger lives inside its element.
+/// A bucket up to this size is stored inline in its element.
 const INLINE_BYTES_MAX: usize = PAGE_BYTES / 4;
-/// The first page behind the metas.
+/// The first page after the two meta pages.
 const FIRST_PAGE: u64 = 2;
-/// Where it begins.
+/// The size of the two meta pages, and so the offset of the first data page.
 pub const METAS_BYTES: u64 = FIRST_PAGE * PAGE_BYTES as u64;
 
-/// A file on its way.
+/// Builds a bbolt file incrementally.
 #[derive(Debug)]
 pub struct Writer {
-    /// Whole pages that the caller has not taken yet.
+    /// Complete pages that the caller has not taken yet.
     out: Vec<u8>,
-    /// Where they belong.
+    /// The file offset of `out`.
     offset: u64,
     next_page: u64,
     buckets: Vec<(Vec<u8>, Vec<u8>)>,
@@ -35,12 +37,12 @@ pub struct Writer {
 struct Tree {
     name: Vec<u8>,
     leaf: Page,
-    /// Children of the lowest branches first.
+    /// The open branch page of each level, lowest level first.
     branches: Vec<Page>,
     last: Option<Vec<u8>>,
 }
 
-/// Elements that will be a page.
+/// A page under construction.
 #[derive(Debug, Default)]
 struct Page {
     elements: Vec<Element>,
@@ -59,12 +61,12 @@ enum Kind {
     Value { len: u32, flags: u32 },
 }
 
-/// The end of a file.
+/// The data needed to complete a file.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Finished {
-    /// The metas: the first bytes of the file.
+    /// The two meta pages, to be written at offset 0.
     pub metas: Vec<u8>,
-    /// The length of the file.
+    /// The total size of the file.
     pub size_bytes: u64,
 }
 
@@ -73,7 +75,7 @@ impl Page {
         HEADER_BYTES + self.elements.len() * ELEMENT_BYTES + self.data.len()
     }
 
-    /// Whether one more element of this size belongs onto another page.
+    /// Whether an element with `bytes` of data must start a new page.
     fn is_full_for(&self, bytes: usize) -> bool {
         !self.elements.is_empty() && FILL_BYTES < self.len() + ELEMENT_BYTES + bytes
     }
@@ -95,7 +97,7 @@ impl Page {
         self.data[..len].to_vec()
     }
 
-    /// Appends the page's bytes, without filling.
+    /// Appends the encoded page to `bytes`, without padding.
     fn encode(&self, pgid: u64, flags: u16, overflow: u32, bytes: &mut Vec<u8>) {
         let count = u16::try_from(self.elements.len()).expect("pages are full long before");
         bytes.extend(Header { pgid, flags, count, overflow }.encode());
@@ -116,7 +118,7 @@ impl Page {
                     *len
                 }
             };
-            // Positions are told from the element itself.
+            // Positions are relative to the element itself.
             position = position + *key_len as usize + value_len as usize - ELEMENT_BYTES;
         }
         bytes.extend_from_slice(&self.data);
@@ -136,32 +138,32 @@ impl Default for Writer {
 }
 
 impl Writer {
-    /// An empty file.
+    /// Creates a writer for an empty file.
     #[must_use]
     pub const fn new() -> Self {
         Self { out: Vec::new(), offset: METAS_BYTES, next_page: FIRST_PAGE, buckets: Vec::new(), tree: None }
     }
 
-    /// Begins a bucket. Names come in ascending order.
+    /// Starts a bucket. Names must be in ascending order.
     ///
     /// # Panics
-    /// If they do not: the caller's bug.
+    /// If the names are out of order.
     pub fn bucket(&mut self, name: &[u8]) {
         self.end_bucket();
         assert!(self.buckets.last().is_none_or(|(last, _)| last.as_slice() < name), "buckets come in order");
         self.tree = Some(Tree { name: name.to_vec(), ..Tree::default() });
     }
 
-    /// Whether a row under `key` may come next.
+    /// Whether `key` is a valid next key for the current bucket.
     #[must_use]
     pub fn takes(&self, key: &[u8]) -> bool {
         self.tree.as_ref().is_some_and(|tree| tree.takes(key))
     }
 
-    /// Adds a row to the bucket. Keys come in ascending order.
+    /// Adds a row to the current bucket. Keys must be in ascending order.
     ///
     /// # Panics
-    /// If they do not, or no bucket was begun: the caller's bug.
+    /// If the keys are out of order, or no bucket was started.
     pub fn row(&mut self, key: &[u8], value: &[u8]) {
         let mut tree = self.tree.take().expect("a row belongs to a bucket");
         assert!(tree.takes(key), "rows come in order");
@@ -174,22 +176,22 @@ impl Writer {
         self.tree = Some(tree);
     }
 
-    /// The pages written since the last call, and where they belong.
+    /// Returns the file offset and the bytes of the pages completed since the last call.
     pub fn take(&mut self) -> (u64, Vec<u8>) {
-        // The next ones will be about as many.
+        // The next batch will be about the same size.
         let room = Vec::with_capacity(self.out.len() + PAGE_BYTES);
         let (offset, out) = (self.offset, std::mem::replace(&mut self.out, room));
         self.offset += out.len() as u64;
         (offset, out)
     }
 
-    /// How many bytes wait to be taken.
+    /// The number of buffered bytes that have not been taken yet.
     #[must_use]
     pub fn pending_bytes(&self) -> usize {
         self.out.len()
     }
 
-    /// Ends the file. What [`Writer::take`] still has comes before the metas.
+    /// Completes the file. The caller must write the remaining pages from [`Writer::take`] before the meta pages.
     #[must_use]
     pub fn finish(&mut self) -> Finished {
         self.end_bucket();
@@ -218,7 +220,7 @@ impl Writer {
         self.buckets.push((tree.name, bucket));
     }
 
-    /// Writes what is left of a tree, from the bottom. Answers its root.
+    /// Writes the remaining pages of a tree bottom-up, and returns its root page ID.
     fn end_tree(&mut self, tree: &mut Tree) -> u64 {
         if !tree.leaf.elements.is_empty() || tree.branches.is_empty() {
             self.end_leaf(tree);
@@ -256,7 +258,7 @@ impl Writer {
         tree.branches[level].add(key, Kind::Child(child));
     }
 
-    /// Gives a page its number and appends its bytes.
+    /// Appends a page to the output buffer, and returns its newly assigned ID.
     fn write(&mut self, page: &Page, flags: u16) -> u64 {
         let pgid = self.next_page;
         let pages = page.len().div_ceil(PAGE_BYTES).max(1);

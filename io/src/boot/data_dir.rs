@@ -1,83 +1,80 @@
-//! What is on disk, classified: the directory as far as its names tell, before anything in it is opened.
+//! Classifies a data directory by the names it contains, before any file in it is opened.
 //!
-//! Invariant: a [`DataDir`] is an observation. It holds no handle and promises nothing about a moment later; the exclusive lock
-//! does that, and `Locked` is how a start learns that somebody else holds it.
+//! Invariant: a [`DataDir`] is only an observation. It holds no handle and may be stale a moment later. The exclusive
+//! lock prevents that, and `Locked` reports that another process holds it.
 
 use crate::fault::Obstacle;
 
-/// The cause of a [`DataDir::Damaged`] whose path is something else, a file for instance.
+/// The cause in a [`DataDir::Damaged`] whose path is not a directory, for example a regular file.
 pub(super) const NO_DIRECTORY: &str = "not a directory";
 
-/// The data directory (and the WAL directory, where it lies apart).
+/// The state of the data directory, and of the WAL directory if it is separate.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum DataDir {
-    /// There is no such directory yet.
+    /// The directory does not exist yet.
     Absent,
-    /// A directory without any name in it.
+    /// The directory is empty.
     Empty,
-    /// Only names that no member writes. etcd starts there, with a warning for each.
+    /// The directory holds only entries that no member writes. etcd starts there, with a warning for each.
     Foreign {
-        /// The names, sorted.
+        /// The entries' names, sorted.
         names: Vec<String>,
     },
-    /// `member` is there.
+    /// The directory contains `member`.
     Member(MemberDir),
-    /// Only `proxy`: a proxy of etcd's second API lived here.
+    /// The directory contains `proxy` but not `member`: it belonged to an etcd v2 proxy.
     Proxy,
-    /// `member` and `proxy`.
+    /// The directory contains both `member` and `proxy`.
     Both,
-    /// The path is a member's inner directory: the operator meant its parent.
+    /// The path is itself a `member` directory; the operator meant its parent.
     InsideMember {
-        /// The names that tell.
+        /// The entries that indicate this.
         names: Vec<String>,
     },
-    /// Something that has to be a directory is none, or the disk does not give it.
+    /// A path that must be a directory is not one, or cannot be read.
     Damaged {
-        /// The path that is wrong.
+        /// The offending path.
         path: String,
-        /// What is wrong with it.
         cause: String,
     },
-    /// The system does not let this process have something of it.
+    /// The operating system denies this process access to part of the directory.
     Barred {
-        /// What.
+        /// The inaccessible path.
         path: String,
-        /// The system's answer.
+        /// The operating system's error message.
         cause: String,
-        /// What is in the way, if that is known.
+        /// The kind of problem, if it was recognized.
         obstacle: Option<Obstacle>,
     },
-    /// Another process runs on it.
+    /// Another process is using the directory.
     Locked {
-        /// The file that is locked.
+        /// The locked file.
         path: String,
     },
 }
 
-/// A directory that holds `member`.
+/// The state of a data directory that contains `member`.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct MemberDir {
-    /// The log has at least one segment: this member was initialized.
+    /// Whether the WAL has at least one segment, which means that the member was initialized.
     pub log: Presence,
-    /// `member/lmdb` is there: our store.
+    /// Whether detcd's store, `member/lmdb`, exists.
     pub store: Presence,
-    /// `member/snap/db` is there: etcd's store.
+    /// Whether etcd's store, `member/snap/db`, exists.
     pub etcd_store: Presence,
-    /// `--wal-dir` names another place, and yet there is a log in `member/wal`, too.
+    /// Whether there is a WAL in `member/wal` although `--wal-dir` points elsewhere.
     pub inner_log: Presence,
-    /// Our store holds the marker of an import that is not finished.
+    /// Whether detcd's store contains the marker of an unfinished import.
     pub import_marker: Presence,
-    /// Names beside `member` that no member writes, sorted.
+    /// Entries next to `member` that no member writes, sorted.
     pub foreign: Vec<String>,
 }
 
-/// Whether something is there.
+/// Whether a file or directory exists.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, PartialEq)]
 pub enum Presence {
-    /// It is not.
     #[default]
     Absent,
-    /// It is.
     Present,
 }
 

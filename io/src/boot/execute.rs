@@ -1,7 +1,11 @@
-//! The execution of a plan: look, decide, take the directory, look and decide again, and only then write.
+//! Executes a startup plan: inspect, plan, lock the directory, inspect and plan again, and only then write.
 //!
-//! The order is what a crash cannot break. A new log appears whole, with its founding entries, by one rename; the store is made after it. A restart loads the store first, which
-//! says how far the log of an only voter reaches; then it repairs the log's torn end at most once, reads from the newest mark, and replays what the store does not have yet.
+//! The order of the steps makes startup crash-safe. A new WAL, complete with its bootstrap entries, appears in one
+//! rename, and the store is created after it.
+//!
+//! A restart loads the store first, because its applied index shows how far a sole voter's WAL must reach. It then
+//! repairs a torn WAL tail at most once, reads from the newest snapshot record, and replays the entries that the store
+//! lacks.
 
 use std::future::Future;
 use std::path::{Path, PathBuf};
@@ -34,64 +38,61 @@ use crate::store::index_file::SavedIndex;
 use crate::store::leases::LeaseSettings;
 use crate::wal::{self, AppliedFloor, Metadata, Opened, Options, Recovered, Wal, WalError};
 
-/// What a start needs to know.
+/// The configuration of one startup.
 #[derive(Clone, Debug)]
 pub struct Start {
-    /// Where the member keeps its things.
+    /// The member's directories.
     pub places: MemberPaths,
-    /// What was asked.
+    /// The options that identify the member and its cluster.
     pub asked: StartOptions,
-    /// The machine.
+    /// The host's architecture and limits.
     pub machine: Machine,
-    /// Length at which a log file is cut.
+    /// The size at which a WAL segment is cut.
     pub segment_bytes: u64,
-    /// How the engine behaves; its id is replaced by the one that the log names.
+    /// The Raft configuration. Its ID is replaced by the one in the WAL's metadata.
     pub raft: Config,
-    /// How leases are treated.
     pub leases: LeaseSettings,
-    /// Rows of the store that are worked into the index at a time.
+    /// The number of store rows merged into the key index per batch.
     pub gathered_rows_max: usize,
 }
 
-/// A member that may run.
+/// A member that has been recovered from disk and is ready to run.
 pub struct Booted<D: Disk, B> {
-    /// The engine, restored and not started.
+    /// The Raft state machine, restored but not started.
     pub raft: Raft,
-    /// The store.
     pub store: Store<B>,
-    /// The log.
     pub wal: Wal<D>,
-    /// Whose log it is.
+    /// The member and cluster IDs recorded in the WAL.
     pub metadata: Metadata,
-    /// The newest mark of the log.
+    /// The index of the WAL's newest snapshot record.
     pub marked: Index,
-    /// What to tell the operator.
+    /// Warnings to log for the operator.
     pub notices: Vec<StartWarning>,
-    /// Members of a cluster that this one joins, for a first contact.
+    /// When joining a cluster, its existing members, used for the first peer connections.
     pub others: Vec<Member>,
-    /// The directory is this process's while it lives.
+    /// The data directory lock, which must be held for as long as the member runs.
     pub claim: DataDirLock<D::File>,
 }
 
 /// Why a member did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum BootError {
-    /// The plan says no. Nothing was written but what [`claim`] writes.
+    /// The plan rejected the start. Nothing was written except by [`lock_data_dir`].
     #[error(transparent)]
     Refused(#[from] StartRefusal),
-    /// The machine failed, or files are damaged.
+    /// A local I/O error, or corrupt files.
     #[error(transparent)]
     Fault(#[from] Fault),
-    /// The log cannot be read.
+    /// The WAL cannot be read.
     #[error("failed to read WAL, cannot be repaired: {0}")]
     Wal(#[from] WalError),
-    /// The log and its hard state contradict each other.
+    /// The Raft log and its hard state contradict each other.
     #[error("the log does not fit its own state: {0}")]
     Malformed(Malformed),
 }
 
 impl BootError {
-    /// The label of `etcd_bootstrap_errors_total`.
+    /// The label value for `etcd_bootstrap_errors_total`.
     #[must_use]
     pub fn reason(&self) -> &'static str {
         match self {
@@ -103,7 +104,7 @@ impl BootError {
         }
     }
 
-    /// What the operator should look at, for the log line. Empty where the text already says it.
+    /// The `hint` field of the log line. Empty if the error message already says what to do.
     #[must_use]
     pub fn hint(&self) -> String {
         match self {
@@ -115,10 +116,11 @@ impl BootError {
     }
 }
 
-/// Starts a member: `open` opens the store in a directory that exists. An import opens two, one after the other.
+/// Recovers or bootstraps a member. `open` opens the store in an existing directory; an import calls it twice in
+/// sequence.
 ///
 /// # Errors
-/// [`BootError`]; a start that is refused leaves the directory as it was.
+/// Returns a [`BootError`]. A refused start leaves the directory unchanged.
 pub async fn boot<D, B, F, O>(disk: &D, start: &Start, open: O) -> Result<Booted<D, B>, BootError>
 where
     D: Disk,
@@ -134,7 +136,7 @@ where
     settle(disk, &start.places.member()).await?;
     settle(disk, wal_parent).await?;
     match &plan {
-        // Dropped at once, to be opened like any other log: one way in.
+        // Drop the new WAL at once and reopen it below, so that there is only one recovery path.
         Plan::Create(create) => drop(found_log(disk, options.clone(), create).await?),
         Plan::Import(how) => import(disk, start, *how, &open).await?,
         Plan::Restart(_) => {}
@@ -149,7 +151,8 @@ where
     let directory = start.places.store();
     let backend = open(directory.clone()).await?;
     if !mutated!(StoreNameNotSynced) {
-        // The store's engine makes its files and syncs their bytes, not their names; without them a mark in the log would lead nowhere.
+        // The storage engine syncs its files but not their directory entries. If those were lost, a WAL snapshot record
+        // would refer to a missing store.
         disk.sync_dir(&directory).await.map_err(Fault::disk("sync", &directory))?;
     }
     let saved = SavedIndex::read(disk, &start.places.key_index()).await;
@@ -170,7 +173,7 @@ where
         Restored { hard_state: recovered.hard_state, base, configuration, entries: recovered.entries, applied };
     let config = Config { id: metadata.member, ..start.raft.clone() };
     let raft = Raft::restore_with_evicted(config, restored, recovered.evicted).map_err(BootError::Malformed)?;
-    // It is out of date with the first entry. If it stays, it does not count.
+    // The saved index is stale once the first entry is applied. If the removal fails, the stale file is ignored.
     let _ = disk.remove_file(&start.places.key_index()).await;
     super::rollback::clean_up(disk, &start.places).await;
     Ok(Booted { raft, store, wal, metadata, marked: base.index, notices, others, claim })
@@ -182,7 +185,7 @@ const fn replay_bytes_max(start: &Start) -> u64 {
     start.segment_bytes / 16
 }
 
-/// How far the log reaches if it is that of the only voter.
+/// The index that the WAL must reach if it belongs to the only voter.
 fn floor<B: Backend>(store: &Store<B>) -> Option<AppliedFloor> {
     let membership = store.membership();
     let mut voters = membership.iter().filter(|member| !member.is_learner);
@@ -190,7 +193,7 @@ fn floor<B: Backend>(store: &Store<B>) -> Option<AppliedFloor> {
     floor.filter(|_| voters.next().is_none())
 }
 
-/// Whether this member may still be one, and the others are as many as it takes.
+/// Checks that this member has not been removed and that the learner limit is not exceeded.
 fn check_membership<B: Backend>(store: &Store<B>, own: MemberId, learners_max: usize) -> Result<(), StartRefusal> {
     let membership = store.membership();
     if membership.is_removed(own) {
@@ -200,7 +203,8 @@ fn check_membership<B: Backend>(store: &Store<B>, own: MemberId, learners_max: u
     if learners_max < membership.learners() { Err(StartRefusal::TooManyLearners) } else { Ok(()) }
 }
 
-/// What the log no longer holds was in the store alone. Nothing is made in its place.
+/// Fails if the store is missing and the WAL has a snapshot: the earlier entries existed only in the store. No empty
+/// store is created in that case.
 async fn check_nothing_lost<D: Disk>(disk: &D, start: &Start, options: &Options) -> Result<(), BootError> {
     let marks = wal::marks(disk, &options.dir).await?;
     match marks.last().map_or(Index::ZERO, |marked| marked.mark.index) {
@@ -212,7 +216,7 @@ async fn check_nothing_lost<D: Disk>(disk: &D, start: &Start, options: &Options)
     }
 }
 
-/// Takes the directory, and plans while nobody else can change it.
+/// Locks the directory, and plans again while no other process can change it.
 async fn take<D: Disk>(disk: &D, start: &Start) -> Result<(DataDirLock<D::File>, Planned), BootError> {
     let decide = |found| plan(&found, &start.asked, &start.machine);
     decide(inspect(disk, &start.places).await)?;
@@ -226,10 +230,10 @@ async fn take<D: Disk>(disk: &D, start: &Start) -> Result<(DataDirLock<D::File>,
     }
 }
 
-/// Makes the log of a new cluster, with its founders as committed entries of term 1.
+/// Creates the WAL of a new cluster, with one committed term-1 entry per initial member.
 ///
 /// # Errors
-/// There is a log already, or the disk failed.
+/// A WAL already exists, or a disk operation failed.
 pub async fn found_log<D: Disk>(disk: &D, options: Options, create: &Create) -> Result<Wal<D>, WalError> {
     let entries: Vec<Entry> = create
         .entries()
@@ -246,14 +250,14 @@ pub async fn found_log<D: Disk>(disk: &D, options: Options, create: &Create) -> 
         })
         .collect();
     let commit = entries.last().map_or(Index::ZERO, |entry| entry.index);
-    // Who joins a cluster that runs starts from nothing at all.
+    // A member that joins a running cluster starts with no entries and no hard state.
     let hard_state = (!entries.is_empty()).then_some(HardState { term: Term(1), vote: None, commit });
     let metadata = Metadata { member: create.member, cluster: create.cluster.0 };
     let founding = Write { snapshot: None, entries, hard_state, sync: Sync::Required };
     Wal::create(disk.clone(), options, metadata, &founding).await
 }
 
-/// What the store has applied must be an entry of this very log: its index and its term.
+/// Checks that the store's applied index and term match an entry of this WAL.
 pub(super) fn check_applied(applied: Applied, base: LogPosition, recovered: &Recovered) -> Result<(), String> {
     let Applied { index, term } = applied;
     if index < base.index {
@@ -263,20 +267,22 @@ pub(super) fn check_applied(applied: Applied, base: LogPosition, recovered: &Rec
         Some(of_entry) if of_entry != term => Err(format!(
             "the store ends at index {index} of term {term}, but the log's entry there is of term {of_entry}"
         )),
-        // Beyond the log's end: whether that may be is the engine's question.
+        // Raft's restore decides whether an applied index past the end of the log is acceptable.
         Some(_) | None => Ok(()),
     }
 }
 
-/// Makes a directory of the member, durably.
+/// Creates a directory and syncs its parent.
 async fn make_dir<D: Disk>(disk: &D, path: &Path) -> Result<(), Fault> {
     disk.create_dir_all(path).await.map_err(Fault::disk("create", path))?;
     let parent = path.parent().unwrap_or(path);
     disk.sync_dir(parent).await.map_err(Fault::disk("sync", parent))
 }
 
-/// Voters and learners where the store stands. The founders' entries count from the start: they are no news to anybody, and a new cluster need not wait for them. What
-/// other entries change is told to the engine when they are applied.
+/// The voters and learners at the store's applied index.
+///
+/// Bootstrap entries take effect immediately: every member already knows them, so a new cluster need not wait for them
+/// to be applied. Other membership changes are passed to Raft when they are applied.
 fn configuration<B: Backend>(
     store: &Store<B>,
     base: LogPosition,

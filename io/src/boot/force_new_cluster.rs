@@ -1,8 +1,12 @@
-//! `--force-new-cluster`: the one member that is left of a lost cluster goes on alone, under its own id and its cluster's.
+//! Implements `--force-new-cluster`: a surviving member becomes a single-node cluster, keeping its member and cluster
+//! IDs.
 //!
-//! Invariant: nothing that this member holds is given up. Entries behind its commit index stay, since a write that was acknowledged may be among them – a member
-//! learns late what is committed – and the others, who might know better, are lost. Behind them come entries that leave it as the only voter; all of them count as
-//! committed, and are on the disk before the engine starts. A start that is cut short before that has changed nothing; a second one finds nobody left to remove.
+//! Invariant: nothing that this member holds is discarded. Entries past its commit index are kept, because they may
+//! include acknowledged writes: a member learns the commit index late, and the peers that might know better are gone.
+//!
+//! Entries that make this member the only voter are appended after them. All entries are marked as committed and synced
+//! before Raft starts. A start interrupted before that changes nothing, and a second forced start finds no members left
+//! to remove.
 
 use detcd_core::apply::{self, Step};
 use detcd_core::ids::{Index, MemberId, Term, Ticket};
@@ -17,7 +21,7 @@ use crate::store::Store;
 use crate::store::backend::Backend;
 use crate::wal::{Recovered, Wal};
 
-/// Makes a log that was read from `base` on that of a cluster of one.
+/// Turns the log recovered from `base` onward into that of a single-node cluster.
 pub(super) async fn force<D: Disk, B: Backend>(
     wal: &mut Wal<D>,
     recovered: &mut Recovered,
@@ -55,7 +59,8 @@ pub(super) async fn force<D: Disk, B: Backend>(
     Ok(())
 }
 
-/// A log that ends before what the store has applied has lost entries, and what would be written behind it were to stand for them.
+/// Rejects a log that ends before the store's applied index. It has lost entries, and new entries would reuse their
+/// indexes.
 pub(super) fn check_reach(last: Index, applied: Index) -> Result<(), String> {
     if last < applied {
         return Err(format!(
@@ -65,13 +70,15 @@ pub(super) fn check_reach(last: Index, applied: Index) -> Result<(), String> {
     Ok(())
 }
 
-/// Why a member that is none of its own cluster is not forced.
+/// The error message for a member that is not in its own cluster's membership.
 pub(super) fn not_alone(own: MemberId) -> String {
     format!("member {own} is none of the cluster that its log tells of, so it cannot go on alone")
 }
 
-/// How many of these entries stay, and the members behind them and what is applied. All stay, unless one would remove this very member:
-/// it counts only if it is known to be committed; else the log ends before it.
+/// Returns how many of `entries` to keep, and the membership after applying them.
+///
+/// All are kept, unless one removes this member and is not known to be committed. In that case the log is truncated
+/// before it.
 pub(super) fn keep(
     entries: &[Entry],
     (own, known): (MemberId, Index),
@@ -90,7 +97,7 @@ pub(super) fn keep(
     Ok((entries.len(), membership))
 }
 
-/// Takes a change in as apply will: one that it refuses changes nobody.
+/// Applies a change with the same validation as the apply loop. A rejected change has no effect.
 pub(super) fn follow(membership: &mut Membership, change: ConfChange) -> Result<(), Fault> {
     match apply::conf_change(membership, change) {
         Step::Done(outcome) => outcome.writes.iter().for_each(|write| membership.on_write(write)),
@@ -100,7 +107,8 @@ pub(super) fn follow(membership: &mut Membership, change: ConfChange) -> Result<
     Ok(())
 }
 
-/// What makes `own` the only voter: its own promotion, where it was a learner, and then the removal of everybody else.
+/// Builds the entries that make `own` the only voter: its promotion if it is a learner, then the removal of all other
+/// members.
 fn changes(members: &Configuration, own: MemberId, after: Index, term: Term) -> Vec<Entry> {
     let promotion = members.learners.contains(&own).then_some((own, Proposed::Promote));
     let mut others: Vec<MemberId> = members.members().filter(|&member| member != own).collect();
@@ -144,7 +152,8 @@ mod tests {
         Member { id: MemberId(id), peer_urls: vec![format!("http://h:{port}")], ..Member::default() }
     }
 
-    /// What `keep` makes of these changes behind entry 10, which is applied, of a cluster of members 1 and 2: how many stay, and who is left.
+    /// Runs `keep` for a cluster of members 1 and 2, with `changes` starting at index 10, which is already applied.
+    /// Returns the number of entries kept and the remaining member IDs.
     fn kept(changes: &[(u64, Proposed<'_>)], known: u64) -> (usize, Vec<u64>) {
         let membership = Membership::restore([member(1, 1), member(2, 2)], [MemberId(9)], None).expect("sound");
         let entry = |(place, (node, change)): (usize, &(u64, Proposed<'_>))| Entry {

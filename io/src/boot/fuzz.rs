@@ -1,11 +1,18 @@
-//! What the fuzzer calls, and the stable tests too: any tree of files and any rows of a store as the place that a member starts on.
+//! Fuzz entry point that starts a member on an arbitrary file tree and arbitrary store rows. Tests on the stable
+//! toolchain call it too.
 //!
-//! The invariants it checks, whatever the bytes: a start ends in a member, a refusal or a typed failure, and never in a panic; a refused
-//! start leaves the tree as it was, but for the directory and the lock that a claim makes; no file that was there is lost, at least a copy of
-//! it stays; a store starts only when its import is done; whoever joins is the one of its URLs that the cluster knows, and has not served; a start
-//! that was accepted is accepted again and comes to the same; and a member that was started lives, ends and starts once more, unless its log told of its
-//! own removal. A forced start without a log is like any other; the next one is the first that counts, and leaves its member alone. How the
-//! bytes are read is said in [`input`].
+//! Invariants checked for every input:
+//! - Startup ends in a running member, a refusal or a typed error, never in a panic.
+//! - A refused start leaves the tree unchanged, except for the directory and lock file that locking creates.
+//! - No existing file is lost; at least a copy of it remains.
+//! - A store starts only after its import has finished.
+//! - A joining member is the one that the cluster knows by its URLs, and it has never served clients.
+//! - An accepted start is accepted again, with the same result.
+//! - A started member can run, stop and start again, unless its log contained its own removal.
+//! - A forced start without a WAL behaves like an ordinary one. The next forced start leaves the member as the only
+//!   voter.
+//!
+//! The input format is described in [`input`].
 
 pub mod input;
 
@@ -31,34 +38,34 @@ use crate::wal::fuzz::ready;
 use crate::wal::{EntryReader, Name};
 use crate::workers::apply::{Applier, ApplyBudget, ApplyReport};
 
-/// What became of the tree.
+/// The result of starting on the tree.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Outcome {
-    /// A member started on it.
+    /// A member started.
     Started {
-        /// The last entry of its log.
+        /// The last index of its Raft log.
         last: Index,
-        /// What it had applied by the end of its short life.
+        /// Its applied index at the end of the short run.
         applied: Index,
     },
-    /// The plan said no.
+    /// The plan rejected the start.
     Refused(String),
-    /// Files are damaged or do not fit each other, or hold what is not built.
+    /// Files are corrupt or inconsistent with each other, or use an unimplemented feature.
     Failed(String),
 }
 
-/// Everything that a start looks at.
+/// All inputs of a start.
 struct World {
     disk: MemoryDisk,
     stores: MemoryStores,
     start: Start,
 }
 
-/// What a start came to, as far as a second one must come to the same.
+/// The recovered state that a second start must reproduce.
 #[derive(Debug, PartialEq)]
 struct Facts {
     metadata: Metadata,
-    /// With its entries evicted, since two starts may keep different ones in memory.
+    /// All entries are evicted, because two starts may keep different ones in memory.
     raft: Raft,
     entries: Vec<Entry>,
     marked: Index,
@@ -69,13 +76,13 @@ struct Facts {
 
 type Tree = BTreeMap<PathBuf, Option<Vec<u8>>>;
 
-/// Effects carried out in one life; a single member has elected itself and applied its log long before.
+/// The step limit of one run. A single member elects itself and applies its log in far fewer steps.
 const LIFE_STEPS: usize = 256;
 
-/// Starts a member on what `input` describes.
+/// Starts a member on the files and options that `input` describes.
 ///
 /// # Panics
-/// If one of the promises above is broken: then there is a bug.
+/// If one of the module's invariants is violated, which is a bug.
 #[must_use]
 pub fn start(input: &[u8]) -> Outcome {
     let world = World::parse(input);
@@ -100,8 +107,8 @@ pub fn start(input: &[u8]) -> Outcome {
     }
     let whose = first.metadata;
     if is_forced && !world.has_log_in(&before) {
-        // Without a log a forced start founds or joins like any other, as etcd's does. The next one cuts its member loose, unless
-        // it has joined and heard nothing of its cluster yet.
+        // Without a WAL, a forced start bootstraps or joins like any other, as in etcd. The next one forces the new
+        // cluster, unless the member has joined and not yet received anything from its cluster.
         let before = world.tree();
         first = match world.boot() {
             Ok(booted) => facts(&booted),
@@ -168,13 +175,14 @@ impl World {
         tree
     }
 
-    /// Whether a member has run on this tree.
+    /// Whether the tree contains a WAL segment, which means that a member has run on it.
     fn has_log_in(&self, tree: &Tree) -> bool {
         let is_segment = |path: &PathBuf| path.file_name().and_then(|name| Name::parse(name.to_str()?)).is_some();
         tree.keys().any(|path| path.parent() == Some(&self.start.places.wal_dir) && is_segment(path))
     }
 
-    /// Whoever joins is the one of its URLs, in the cluster, that those who run told of; and it has not served.
+    /// Checks that the member joined the running cluster, under the ID registered for its URLs, and has never served
+    /// clients.
     fn check_joined(&self, metadata: Metadata) {
         let StartOptions { name, initial_cluster, others, .. } = &self.start.asked;
         let others = others.as_ref().expect("nobody joins a cluster that is not there");
@@ -186,7 +194,8 @@ impl World {
         assert!(own.client_urls.is_empty(), "a member that has served joined again");
     }
 
-    /// A refused start changes nothing but what a claim makes; the file of its write test may go, as with etcd.
+    /// Checks that a refused start only created the directory and lock file. It may remove the write probe file, as
+    /// etcd does.
     fn check_untouched(&self, before: &Tree) {
         let after = self.tree();
         for (path, content) in before.iter().filter(|(path, _)| !path.ends_with(".touch")) {
@@ -198,8 +207,8 @@ impl World {
         assert_eq!(new, None, "a refused start made something");
     }
 
-    /// Every file is there as it was, or a copy of it is. Only what is staged and the file of the write test may go, and an
-    /// import's marker once the database has its other name.
+    /// Checks that every file, or a copy of it, still exists. Only staged files and the write probe may disappear, and
+    /// the import marker once etcd's database has been renamed.
     fn check_kept(&self, before: &Tree) {
         let after = self.tree();
         for (path, content) in before {
@@ -211,7 +220,7 @@ impl World {
                 continue;
             }
             let is_copy = |other: &Path| other.to_string_lossy().starts_with(&*text);
-            // A log grows when its member goes on alone.
+            // A forced new cluster appends to the WAL, so compare prefixes.
             let is_same = |kept: &Option<Vec<u8>>| trimmed(kept.as_ref()).starts_with(trimmed(content.as_ref()));
             let is_kept = after.iter().any(|(other, kept)| is_copy(other) && is_same(kept));
             assert!(is_kept, "{} is lost", path.display());
@@ -219,7 +228,7 @@ impl World {
     }
 }
 
-/// A log's file may get more zeros behind its end.
+/// Strips trailing zeros, because a WAL segment may be extended with them.
 fn trimmed(content: Option<&Vec<u8>>) -> &[u8] {
     let bytes = content.map_or(&[][..], Vec::as_slice);
     &bytes[..bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)]
@@ -247,10 +256,10 @@ fn facts(booted: &Booted<MemoryDisk, MemoryBackend>) -> Facts {
     }
 }
 
-/// A short life: what was committed is applied, and a member that may elect itself does.
+/// Runs the member briefly: it applies committed entries and, if it can, elects itself.
 ///
 /// # Errors
-/// The machine failed, or the log holds what is not built.
+/// A local I/O error occurred, or the log contains an unimplemented command.
 pub fn live<D: Disk, B: Backend>(booted: Booted<D, B>) -> Result<(), Fault> {
     let Booted { mut raft, store, mut wal, .. } = booted;
     let mut applier = Applier::new(store);

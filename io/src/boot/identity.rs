@@ -1,7 +1,7 @@
-//! Who a member is: ids and the bootstrap entries of a new cluster, exactly as every other member computes them.
+//! Computes the IDs and bootstrap entries of a new cluster, exactly as every other member does.
 //!
-//! Invariant: the same names, URLs and token give the same ids on every machine. Each founding member writes the bootstrap
-//! entries into its own log without asking the others, so a difference of one byte here would be a different cluster.
+//! Invariant: the same names, URLs and token give the same IDs on every machine. Each initial member writes the
+//! bootstrap entries to its own log without coordination, so a one-byte difference would create a different cluster.
 
 use detcd_core::ids::{Index, MemberId, Term};
 use detcd_core::membership::Member;
@@ -11,31 +11,30 @@ use super::options::Members;
 use super::url::Url;
 use crate::codec::member;
 
-/// A cluster: what two members compare before they talk.
+/// A cluster ID. Members compare it before they exchange messages.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct ClusterId(pub u64);
 
-/// A founding member.
+/// A member listed in the initial cluster.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct InitialMember {
-    /// Its id.
     pub id: MemberId,
-    /// Its name.
     pub name: String,
-    /// Its peer URLs, sorted.
+    /// Sorted.
     pub peer_urls: Vec<Url>,
 }
 
-/// One entry that a new log starts with: the configuration change that adds a founder. It counts as committed.
+/// One of the first entries of a new log: the configuration change that adds an initial member. It is considered
+/// committed.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct BootstrapEntry {
-    /// Its place in the log, from 1.
+    /// The log index, starting at 1.
     pub index: Index,
-    /// Always the first term.
+    /// Always term 1.
     pub term: Term,
-    /// Who is added, as a voter.
+    /// The member that is added as a voter.
     pub member: MemberId,
-    /// The member as JSON: the context of the configuration change.
+    /// The member as JSON, used as the context of the configuration change.
     pub context: Vec<u8>,
 }
 
@@ -45,7 +44,7 @@ impl core::fmt::Display for ClusterId {
     }
 }
 
-/// The id of a founding member: a hash of its peer URLs in ascending order and the cluster's token.
+/// The ID of an initial member: a hash of its sorted peer URLs and the cluster token.
 #[must_use]
 pub fn member_id(peer_urls: &[Url], token: &str) -> MemberId {
     let mut texts: Vec<&str> = peer_urls.iter().map(Url::as_str).collect();
@@ -58,7 +57,7 @@ pub fn member_id(peer_urls: &[Url], token: &str) -> MemberId {
     MemberId(first_eight(hash))
 }
 
-/// The id of a cluster: a hash of its members' ids in ascending order.
+/// The ID of a cluster: a hash of its sorted member IDs.
 #[must_use]
 pub fn cluster_id(members: &[MemberId]) -> ClusterId {
     let mut ids = members.to_vec();
@@ -70,7 +69,7 @@ pub fn cluster_id(members: &[MemberId]) -> ClusterId {
     ClusterId(first_eight(hash))
 }
 
-/// The founders of a cluster, by ascending id: the order of their entries.
+/// The initial members sorted by ID, which is the order of their bootstrap entries.
 #[must_use]
 pub fn founders(members: &Members, token: &str) -> Vec<InitialMember> {
     let mut founders: Vec<InitialMember> = members
@@ -81,7 +80,7 @@ pub fn founders(members: &Members, token: &str) -> Vec<InitialMember> {
     founders
 }
 
-/// The entries a new log starts with.
+/// The entries that a new log starts with.
 #[must_use]
 pub fn founding_entries(founders: &[InitialMember]) -> Vec<BootstrapEntry> {
     assert!(founders.is_sorted_by_key(|founder| founder.id), "entries go by ascending id");
@@ -138,7 +137,7 @@ mod tests {
 
     #[test]
     fn entries_go_by_ascending_id_and_carry_the_member_in_gos_json() {
-        // What etcd 3.7.3 wrote into its log when it was started with these flags.
+        // The expected values are what etcd 3.7.3 wrote to its WAL when started with these flags.
         let flag = "b<&>=http://127.0.0.1:34980?x=\u{2028}y,a=http://127.0.0.1:34981";
         let founders = founders(&parse_members(flag).unwrap(), "t");
         let entries = founding_entries(&founders);

@@ -1,9 +1,11 @@
-//! A directory that etcd wrote becomes ours: its database is copied into a store beside the place, checked there, and renamed into it.
+//! Imports an etcd data directory: its database is copied into a staging store, verified there, and renamed into place.
 //!
-//! What a crash cannot break: until the one rename that names `member/lmdb`, there is only a temporary store, which the next start throws away; from then on
-//! there is a whole one with a marker in it, and the next start only finishes: the database gets its other name, and the marker goes. A store with a marker has
-//! never run. etcd's log and `.snap` files stay as they are, and so do the bytes of its database. Whatever speaks against the import is found before
-//! the first byte is written ([`fitness`]) or, in the rows themselves, before the rename.
+//! The import is crash-safe. Until the rename to `member/lmdb`, there is only a staging store, which the next start
+//! discards. After the rename, there is a complete store that contains a marker, and the next start only finishes the
+//! job: it renames etcd's database and removes the marker. A store with a marker has never been used.
+//!
+//! etcd's WAL and `.snap` files and the contents of its database are not modified. Any reason to reject the import is
+//! detected before the first byte is written ([`fitness`]) or, for problems in the rows themselves, before the rename.
 
 mod fitness;
 pub mod rollback;
@@ -29,16 +31,17 @@ use crate::store::buckets::Bucket;
 use crate::store::leases::LeaseSettings;
 use crate::wal;
 
-/// Rows in one transaction of the import.
+/// Maximum number of rows per import transaction.
 const CHUNK_ROWS_MAX: usize = 10_000;
-/// Bytes after which a transaction ends.
+/// A transaction is committed once it reaches this size.
 const CHUNK_BYTES_MAX: usize = 8 << 20;
-/// A page of a file that a leader sent. bbolt does not split a leaf of up to four rows, each as large as a row can be.
+/// Maximum page size in a snapshot from the leader. bbolt does not split a leaf of up to four rows, each of which may
+/// have the maximum size.
 const RECEIVED_PAGE_BYTES_MAX: u64 = 4 * crate::store::row_stream::FRAME_BYTES_MAX as u64;
-/// A marker is one line.
+/// A marker holds a single line.
 const MARKER_BYTES_MAX: u64 = 4096;
 
-/// What was imported, for the log.
+/// Statistics of an import, for the server log.
 struct Imported {
     digest: Digest,
     keys: usize,
@@ -46,7 +49,7 @@ struct Imported {
     applied: Index,
 }
 
-/// Makes the store from etcd's database, or finishes what an earlier start began.
+/// Creates the store from etcd's database, or finishes an interrupted import.
 pub(super) async fn import<D, B, F, O>(disk: &D, start: &Start, how: Import, open: &O) -> Result<(), BootError>
 where
     D: Disk,
@@ -70,7 +73,7 @@ where
     let imported = match stage(disk, start, &source, open).await {
         Ok(imported) => imported,
         Err(error) => {
-            // The failure is what counts; what stays is thrown away by the next start.
+            // Report the original error. The next start discards anything left behind.
             let _ = discard(disk, &staged).await;
             return Err(error);
         }
@@ -87,10 +90,10 @@ where
     finish(disk, places).await
 }
 
-/// Keeps etcd out while its files are read: it locks its log as we do.
+/// Locks the last WAL segment, as etcd does, to keep etcd out while its files are read.
 ///
 /// # Errors
-/// Another process has the WAL open, or the disk failed.
+/// Another process has the WAL open, or a disk operation failed.
 pub async fn lock_log<D: Disk>(disk: &D, wal_dir: &Path) -> Result<Option<D::File>, BootError> {
     let Some(last) = wal::names(disk, wal_dir).await?.last().copied() else { return Ok(None) };
     let path = wal_dir.join(last.to_string());
@@ -101,7 +104,7 @@ pub async fn lock_log<D: Disk>(disk: &D, wal_dir: &Path) -> Result<Option<D::Fil
     }
 }
 
-/// Copies into the temporary store and checks what arrived there. The store is closed when this returns.
+/// Copies the rows into the staging store and verifies them. The store is closed when this returns.
 async fn stage<D, B, F, O>(disk: &D, start: &Start, source: &Source<D::File>, open: &O) -> Result<Imported, BootError>
 where
     D: Disk,
@@ -129,7 +132,7 @@ where
     Ok(Imported { digest: copied, keys: store.live_keys(), revision: current, applied })
 }
 
-/// All rows, in bounded transactions. `on_buffered` gets the bytes of the rows that wait for theirs.
+/// Copies all rows in bounded transactions. `on_buffered` receives the size of the rows buffered for the current one.
 async fn copy<F: crate::disk::File, B: Backend>(
     source: &Source<F>,
     backend: &B,
@@ -174,10 +177,11 @@ fn digest_of<B: Backend>(backend: &B) -> Result<Digest, Fault> {
     Ok(digest.finish())
 }
 
-/// Fills an empty store from a file that a leader sent, which must stand where the leader said, with the members it said. Answers it loaded.
+/// Fills an empty store from a snapshot file sent by the leader, and returns the loaded store. The file's position and
+/// membership must match `snapshot`.
 ///
 /// # Errors
-/// The file is damaged, about something else, or of a store that cannot be taken over yet; or the machine failed.
+/// The file is corrupt, does not match `snapshot`, or holds an unsupported store; or a local I/O error occurred.
 pub(crate) async fn receive<D: Disk, B: Backend>(
     disk: &D,
     path: &Path,
@@ -187,7 +191,7 @@ pub(crate) async fn receive<D: Disk, B: Backend>(
     mut charge: Charge,
 ) -> Result<Store<B>, Fault> {
     let source = Source::open_within(disk, path.to_owned(), RECEIVED_PAGE_BYTES_MAX).await?;
-    // A file tells where it stands at once, so a wrong one is not copied first.
+    // The applied index is known at once, so reject a wrong file before copying it.
     if let Some(cause) = source.applied().differs_from(snapshot.mark) {
         return Err(source.unfit(cause));
     }
@@ -199,7 +203,7 @@ pub(crate) async fn receive<D: Disk, B: Backend>(
     loaded.differs_from(snapshot).map_or(Ok(loaded), |cause| Err(source.unfit(cause)))
 }
 
-/// Throws away what an import left that was cut short.
+/// Removes the leftovers of an interrupted import.
 async fn discard<D: Disk>(disk: &D, staged: &Path) -> Result<(), Fault> {
     if exists(disk, staged).await.map_err(Fault::disk("look for", staged))? {
         disk.remove_dir_all(staged).await.map_err(Fault::disk("remove", staged))?;
@@ -207,7 +211,7 @@ async fn discard<D: Disk>(disk: &D, staged: &Path) -> Result<(), Fault> {
     Ok(())
 }
 
-/// The database must still be the one that was imported: an etcd may have run on it between two starts of ours.
+/// Checks that the database is still the one that was imported: etcd may have run on it between two starts of detcd.
 async fn check_marker<D: Disk>(disk: &D, places: &MemberPaths) -> Result<(), BootError> {
     if !exists(disk, &places.etcd_store()).await.map_err(Fault::disk("look for", &places.etcd_store()))? {
         return Ok(());
@@ -225,7 +229,7 @@ async fn check_marker<D: Disk>(disk: &D, places: &MemberPaths) -> Result<(), Boo
     Err(Fault::Unfit { path: places.store(), cause }.into())
 }
 
-/// Gives the database its other name, and only then lets the store be one like any other.
+/// Renames etcd's database, and only then removes the marker, which makes the store usable.
 async fn finish<D: Disk>(disk: &D, places: &MemberPaths) -> Result<(), BootError> {
     // An earlier start may have been killed between the rename and its sync.
     sync(disk, &places.member()).await?;
@@ -241,7 +245,7 @@ async fn finish<D: Disk>(disk: &D, places: &MemberPaths) -> Result<(), BootError
     Ok(sync(disk, &places.store()).await?)
 }
 
-/// `db.imported`, or a numbered one if that is taken.
+/// Returns `db.imported`, or a numbered variant if that name is taken.
 async fn kept_name<D: Disk>(disk: &D, database: &Path) -> Result<PathBuf, Fault> {
     let mut number = 0_u64;
     loop {

@@ -1,9 +1,10 @@
-//! Looks at the directories and says what they are; takes them when the plan says so.
+//! Classifies a member's directories, and locks them once the plan allows the start.
 //!
-//! Invariant: [`inspect`] changes nothing, so a refused start leaves no trace in the data directory. [`claim`] is the first step of
-//! the execution: it makes the directory, takes the one exclusive lock and tries whether a file can be made, in this order, so
-//! that a second process on the directory has written nothing when it is turned away. What was seen before the lock was taken may be old:
-//! look and plan once more while holding it.
+//! Invariant: [`inspect`] changes nothing, so a refused start leaves no trace in the data directory.
+//!
+//! [`lock_data_dir`] is the first step that writes. It creates the directory, takes the exclusive lock and then probes
+//! whether a file can be created. This order ensures that a second process has written nothing when it is rejected.
+//! Observations made before locking may be stale, so the caller must inspect and plan again under the lock.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,89 +13,89 @@ use super::data_dir::{DataDir, MemberDir, NO_DIRECTORY, Presence};
 use crate::disk::{Access, Disk, File as _, Kind, Lock};
 use crate::fault::{Fault, Obstacle};
 
-/// Where a member keeps its things.
+/// The locations of a member's files.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct MemberPaths {
     /// `--data-dir`.
     pub data_dir: PathBuf,
-    /// `--wal-dir`, or its place inside the data directory.
+    /// `--wal-dir`, or its default inside the data directory.
     pub wal_dir: PathBuf,
 }
 
-/// The data directory is ours as long as this lives.
+/// Holds the exclusive lock on the data directory until it is dropped.
 #[derive(Debug)]
 pub struct DataDirLock<F> {
     _lock: F,
 }
 
 impl MemberPaths {
-    /// The places of a member whose log may lie apart.
+    /// If `wal_dir` is `None`, the WAL is in `member/wal`.
     #[must_use]
     pub fn new(data_dir: PathBuf, wal_dir: Option<PathBuf>) -> Self {
         let wal_dir = wal_dir.unwrap_or_else(|| data_dir.join("member").join("wal"));
         Self { data_dir, wal_dir }
     }
 
-    /// Everything of the member except a log that lies apart.
+    /// The directory that holds all of the member's files, except a separate WAL.
     #[must_use]
     pub fn member(&self) -> PathBuf {
         self.data_dir.join("member")
     }
 
-    /// Our store.
+    /// detcd's LMDB store.
     #[must_use]
     pub fn store(&self) -> PathBuf {
         self.member().join("lmdb")
     }
 
-    /// Our store while it is made from etcd's.
+    /// The staging directory of the store during an import from etcd.
     #[must_use]
     pub fn staged_store(&self) -> PathBuf {
         self.member().join("lmdb.tmp")
     }
 
-    /// Our previous store, while the database of an etcd that ran after it is imported.
+    /// detcd's previous store, set aside while importing the database of an etcd that ran after it.
     #[must_use]
     pub fn stale_store(&self) -> PathBuf {
         self.member().join("lmdb.stale")
     }
 
-    /// The key index, from a clean stop to the next start.
+    /// The saved key index, which exists from a clean shutdown until the next start.
     #[must_use]
     pub fn key_index(&self) -> PathBuf {
         self.member().join("key-index")
     }
 
-    /// etcd's store.
+    /// etcd's bbolt database.
     #[must_use]
     pub fn etcd_store(&self) -> PathBuf {
         self.snap().join("db")
     }
 
-    /// Snapshot files.
+    /// The directory of `.snap` files.
     #[must_use]
     pub fn snap(&self) -> PathBuf {
         self.member().join("snap")
     }
 
-    /// The file whose lock means the whole directory.
+    /// The lock file that guards the whole data directory.
     #[must_use]
     pub fn lock(&self) -> PathBuf {
         self.member().join("lock")
     }
 }
 
-/// Says what the directories are. Never fails: what cannot be read is `Barred` or `Damaged`.
+/// Classifies the directories. Never fails: unreadable paths are reported as `Barred` or `Damaged`.
 pub async fn inspect<D: Disk>(disk: &D, places: &MemberPaths) -> DataDir {
     match look(disk, places).await {
         Ok(found) | Err(found) => found,
     }
 }
 
-/// Takes the directory for this process.
+/// Creates and locks the data directory for this process.
 ///
 /// # Errors
-/// `Locked` or `Barred`, to be planned with like any other observation.
+/// Returns `Locked` or `Barred`, which the caller passes to the planner like any other observation.
 pub async fn claim<D: Disk>(disk: &D, places: &MemberPaths) -> Result<DataDirLock<D::File>, DataDir> {
     let (member, path, touched) = (places.member(), places.lock(), places.data_dir.join(TOUCH));
     let claimed = async {
@@ -104,7 +105,7 @@ pub async fn claim<D: Disk>(disk: &D, places: &MemberPaths) -> Result<DataDirLoc
             return Ok(None);
         }
         match disk.open(&touched, Access::WriteOrCreate).await {
-            // The probe is about permissions. A restart needs no new file.
+            // The probe only checks permissions. A restart needs no new file, so a full disk is acceptable.
             Err(error) if Obstacle::of(&error) == Some(Obstacle::NoRoom) => {}
             Err(error) => return Err((&places.data_dir, error)),
             Ok(_) => disk.remove_file(&touched).await.map_err(|error| (&places.data_dir, error))?,
@@ -118,13 +119,13 @@ pub async fn claim<D: Disk>(disk: &D, places: &MemberPaths) -> Result<DataDirLoc
     }
 }
 
-/// The file that is made and removed to see whether one can be made; etcd uses the same name.
+/// The probe file that is created and removed to check write access. etcd uses the same name.
 const TOUCH: &str = ".touch";
 
-/// Where a member keeps the certificates that it makes for itself; etcd uses the same name.
+/// The directory of the member's self-signed certificates. etcd uses the same name.
 const CERTIFICATES: &str = "fixtures";
 
-/// In our store from the moment it has its name until etcd's has another one.
+/// The import marker. It exists in the store from its rename into place until etcd's database has been renamed.
 pub(super) const MARKER: &str = "importing";
 
 async fn look<D: Disk>(disk: &D, places: &MemberPaths) -> Result<DataDir, DataDir> {
@@ -151,7 +152,7 @@ async fn look<D: Disk>(disk: &D, places: &MemberPaths) -> Result<DataDir, DataDi
     if names_of(disk, &places.member()).await?.iter().any(|name| name == "lmdb") {
         expect_directory(disk, &places.store()).await?;
     }
-    // A directory that holds nothing yet is a store that was never made.
+    // An empty store directory counts as no store.
     let in_store = names_of(disk, &places.store()).await?;
     let etcd_store = match disk.stat(&places.etcd_store()).await {
         Ok(_) => true,
@@ -168,7 +169,7 @@ async fn look<D: Disk>(disk: &D, places: &MemberPaths) -> Result<DataDir, DataDi
     }))
 }
 
-/// A log in a directory of its own counts even where the data directory is gone: the store is made from it again.
+/// A separate WAL makes this an existing member even if the data directory is gone: the store is rebuilt from the WAL.
 fn with_log_apart(log: Presence, otherwise: DataDir) -> DataDir {
     let foreign = match &otherwise {
         DataDir::Foreign { names } => names.clone(),
@@ -180,7 +181,7 @@ fn with_log_apart(log: Presence, otherwise: DataDir) -> DataDir {
     }
 }
 
-/// Whether there is a log in the usual place although `--wal-dir` names another one.
+/// Whether there is a WAL in the default location although `--wal-dir` points elsewhere.
 async fn inner_log<D: Disk>(disk: &D, places: &MemberPaths) -> Result<Presence, DataDir> {
     let usual = places.member().join("wal");
     let named = disk.resolve(&places.wal_dir).await.unwrap_or_else(|_| places.wal_dir.clone());
@@ -190,7 +191,7 @@ async fn inner_log<D: Disk>(disk: &D, places: &MemberPaths) -> Result<Presence, 
     has_segment(disk, &usual).await
 }
 
-/// Whether a directory holds a segment of a log. This is how etcd tells that a member was initialized.
+/// Whether a directory contains a WAL segment. This is how etcd detects an initialized member.
 async fn has_segment<D: Disk>(disk: &D, wal_dir: &Path) -> Result<Presence, DataDir> {
     let names = list_names(disk, wal_dir).await?.unwrap_or_default();
     Ok(Presence::when(names.iter().any(|name| name.ends_with(".wal"))))
@@ -200,7 +201,7 @@ async fn names_of<D: Disk>(disk: &D, directory: &Path) -> Result<Vec<String>, Da
     Ok(list_names(disk, directory).await?.unwrap_or_default())
 }
 
-/// The names in a directory, or `None` where there is no such directory.
+/// Lists a directory, or returns `None` if it does not exist.
 async fn list_names<D: Disk>(disk: &D, directory: &Path) -> Result<Option<Vec<String>>, DataDir> {
     match disk.stat(directory).await {
         Ok(stat) if stat.kind == Kind::Directory => {}
@@ -222,13 +223,13 @@ async fn expect_directory<D: Disk>(disk: &D, path: &Path) -> Result<(), DataDir>
     }
 }
 
-/// Makes the entry of a directory durable, and those of the directories above it, whoever made them: an earlier process may have been
-/// killed between making one and syncing it, and nothing shows that.
+/// Syncs all ancestors of a directory, whichever process created them. An earlier process may have been killed between
+/// creating and syncing one, and that cannot be detected.
 pub(super) async fn settle<D: Disk>(disk: &D, directory: &Path) -> Result<(), Fault> {
     for parent in directory.ancestors().skip(1) {
         let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
         match disk.sync_dir(parent).await {
-            // What this process may not open, no process of this member has made.
+            // No process of this member can have created a directory that it may not open.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
             done => done.map_err(Fault::disk("sync", parent))?,
         }
@@ -236,7 +237,7 @@ pub(super) async fn settle<D: Disk>(disk: &D, directory: &Path) -> Result<(), Fa
     Ok(())
 }
 
-/// A path below something that is no directory is as absent as one that nobody made; the thing in the way is found on its own turn.
+/// A path below a non-directory counts as absent. The offending ancestor is reported when it is checked itself.
 fn is_absent(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }
@@ -245,7 +246,7 @@ fn damaged(path: &Path, cause: &str) -> DataDir {
     DataDir::Damaged { path: path.display().to_string(), cause: cause.to_owned() }
 }
 
-/// What the system does not give. That is damage only if nothing else explains it.
+/// Classifies a read error. It counts as corruption only if it has no recognized cause.
 async fn unreadable<D: Disk>(disk: &D, path: &Path, error: &io::Error) -> DataDir {
     match Obstacle::of(error) {
         Some(_) => barred(disk, path, error).await,
@@ -257,7 +258,7 @@ async fn barred<D: Disk>(disk: &D, path: &Path, error: &io::Error) -> DataDir {
     let obstacle = Obstacle::of(error);
     let mut culprit = path;
     if obstacle == Some(Obstacle::Permission) {
-        // A directory that may not be entered, or written to, is what has to be mended, and not what lies in it.
+        // Report the nearest ancestor that can be examined: its permissions need fixing, not those of its contents.
         for ancestor in path.ancestors() {
             culprit = ancestor;
             if disk.stat(ancestor).await.is_ok() {
@@ -276,7 +277,7 @@ mod tests {
     use super::*;
     use crate::disk::MemoryDisk;
 
-    /// The disk in memory never waits.
+    /// Polls a future once. The in-memory disk never returns `Pending`.
     fn now<F: Future>(future: F) -> F::Output {
         match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(output) => output,
@@ -288,7 +289,7 @@ mod tests {
         MemberPaths::new(PathBuf::from("/d"), wal_dir.map(PathBuf::from))
     }
 
-    /// A disk with these files; a name that ends in `/` is a directory.
+    /// Builds a disk with these files. A name that ends in `/` is a directory.
     fn disk(files: &[&str]) -> MemoryDisk {
         let disk = MemoryDisk::new();
         for file in files {

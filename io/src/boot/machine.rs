@@ -1,43 +1,45 @@
-//! The machine as far as a start depends on it, and the gate for architectures that nobody has tried.
+//! The host properties that affect startup: the file descriptor budget and the check for unsupported architectures.
 
 use crate::peer::limits::CONNECTIONS_MAX;
 
-/// What the caller found out about this machine.
+/// Properties of the host, as detected by the caller.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Machine {
-    /// The architecture by Go's name ([`go_arch`]).
+    /// The architecture under its Go name ([`go_arch`]).
     pub arch: String,
     /// `ETCD_UNSUPPORTED_ARCH`, if set.
     pub unsupported_arch: Option<String>,
-    /// How many file descriptors this process may hold.
+    /// The file descriptor limit of this process.
     pub fd_limit: u64,
 }
 
-/// Descriptors that are kept for files and members at least; the rest is for clients. A member that may open no more does not start.
+/// The minimum number of descriptors reserved for files and peers; the rest is for clients. A member whose limit is not
+/// higher than this refuses to start.
 pub const FDS_RESERVED: u64 = 150;
-/// Of those, what this member opens itself: files, and connections to other members.
+/// The part of the reserve that this member opens itself: files and outgoing peer connections.
 const FDS_OWN: u64 = 86;
-/// Connections to the port for metrics: a few programs watch a member.
+/// Maximum number of connections to the metrics port. Only a few monitoring clients are expected.
 const MONITORS_MAX: u64 = 64;
 
-/// How many connections are taken, so that the log, snapshots and copies can be opened whoever connects.
+/// Limits on accepted connections, so that the WAL, snapshots and store copies can always be opened.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Connections {
-    /// Those of clients.
+    /// Maximum number of client connections.
     pub clients: u64,
-    /// Those of other members. One has about ten of them.
+    /// Maximum number of incoming peer connections. One peer uses about ten.
     pub peers: u64,
 }
 
 impl Connections {
-    /// What fits into a limit of descriptors: an eighth is kept for files and members, as long as they can use it.
+    /// Splits a descriptor limit. One eighth is reserved for files and peers, up to the most that they can use.
     #[must_use]
     pub fn within(fd_limit: u64) -> Self {
         let reserved = (fd_limit / 8).clamp(FDS_RESERVED, FDS_OWN + CONNECTIONS_MAX as u64);
         Self { clients: fd_limit.saturating_sub(reserved), peers: reserved - FDS_OWN }
     }
 
-    /// Sets some of the clients' places apart for those who watch the member: they get in when clients hold all others. How many.
+    /// Moves some client slots to monitoring connections, which then succeed even when clients hold all other slots.
+    /// Returns the number moved.
     pub fn set_apart_monitors(&mut self) -> u64 {
         let monitors = (self.clients / 16).clamp(1, MONITORS_MAX);
         self.clients = self.clients.saturating_sub(monitors).max(1);
@@ -45,19 +47,18 @@ impl Connections {
     }
 }
 
-/// What the gate says.
+/// The result of the architecture check.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum ArchitectureSupport {
-    /// A supported architecture.
     Supported,
-    /// Not supported, but the operator insists.
+    /// Unsupported, but allowed by `ETCD_UNSUPPORTED_ARCH`.
     AtOwnRisk,
-    /// Not supported.
+    /// The member refuses to start.
     Closed,
 }
 
 impl Machine {
-    /// Whether this architecture may run.
+    /// Whether a member may run on this architecture.
     #[must_use]
     pub fn gate(&self) -> ArchitectureSupport {
         match self.arch.as_str() {
@@ -68,7 +69,7 @@ impl Machine {
     }
 }
 
-/// Go's name of an architecture from Rust's (`std::env::consts::ARCH`).
+/// Maps a Rust architecture name (`std::env::consts::ARCH`) to its Go name.
 #[must_use]
 pub fn go_arch(rust_arch: &str) -> &str {
     match rust_arch {

@@ -1,17 +1,23 @@
-//! How a member starts: look ([`inspect`]), decide ([`plan`]), and only then touch anything.
+//! Member startup: inspect the disk ([`inspect`]), decide ([`plan`]), and only then write.
 //!
-//! Invariant: everything that can refuse a start is decided by a pure function over three observations – [`data_dir`] (what is on
-//! disk), [`options`] (flags) and [`machine`] – so that a table of rows tests it, a fuzzer drives it, and the simulator starts members the way
-//! production does. The caller then performs the steps in this order:
+//! Invariant: every refusal to start is decided by a pure function of three observations: [`data_dir`] (what is on
+//! disk), [`options`] (flags) and [`machine`]. This lets table tests and a fuzzer drive it, and lets the simulator
+//! start members exactly as production does. The caller performs these steps in order:
 //!
-//! 1. [`inspect::inspect`] and [`plan::plan`]; a [`refusal::StartRefusal`] ends here, with the data directory untouched.
-//! 2. [`inspect::claim`]: the directory, its lock, one file as a test. What it runs into is planned with, and so refused, like the rest.
-//! 3. Inspect and plan once more, now that nobody else can change what is there.
-//! 4. `Create`: the log whole by a rename, then the store. `Restart`: the log, then the store – made from the log where it is missing. `Import`: the
-//!    store from etcd's database, then as `Restart`.
+//! 1. Run [`inspect::inspect`] and [`plan::plan`]. A [`refusal::StartRefusal`] ends the start with the data directory
+//!    untouched.
+//! 2. Run [`inspect::lock_data_dir`], which creates the directory, locks it and probes write access. Its errors go
+//!    through the planner too.
+//! 3. Inspect and plan again, now that no other process can change the directory.
+//! 4. Execute the plan. `Create` renames a complete WAL into place, then creates the store. `Restart` opens the WAL and
+//!    the store, rebuilding a missing store from the WAL. `Import` builds the store from etcd's database, then
+//!    continues as `Restart`.
 //!
-//! Reading order: [`data_dir`], [`options`], [`machine`], [`plan`], [`refusal`], [`identity`] (ids), [`inspect`], [`start_counters`] (counters that
-//! outlive a failed start), [`url`], [`fuzz`] (any tree at all).
+//! Reading order:
+//! - Inputs: [`data_dir`], [`options`], [`machine`].
+//! - Decision: [`plan`], [`refusal`], [`identity`] (IDs).
+//! - Disk access: [`inspect`], [`start_counters`] (counters that survive a failed start).
+//! - Support: [`url`], [`fuzz`] (startup on arbitrary file trees).
 
 pub mod data_dir;
 pub mod execute;

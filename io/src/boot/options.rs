@@ -1,7 +1,7 @@
-//! What was asked of this start: the part of the configuration that decides which member of which cluster this is.
+//! The startup options that determine which member of which cluster this process is.
 //!
-//! Invariant: nothing here is checked yet. etcd looks at the initial cluster only when there is no log, so a member that
-//! already exists must start whatever these flags say by now; checking belongs to the plan.
+//! Invariant: nothing here is validated yet. etcd reads the initial cluster only when there is no WAL, so an existing
+//! member must start whatever these flags now say. Validation belongs to the planner.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,22 +14,22 @@ use super::url::{self, Url, UrlFault};
 /// `--initial-cluster-state`.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum ClusterState {
-    /// All members start together.
+    /// All members bootstrap together.
     New,
-    /// This member joins one that runs.
+    /// This member joins a running cluster.
     Existing,
 }
 
-/// How much of the old cluster is kept.
+/// Whether the existing membership is kept.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum Recovery {
-    /// All of it: the ordinary start.
+    /// A normal start, which keeps all members.
     Ordinary,
-    /// `--force-new-cluster`: only this member. A member that has never run is founded as always.
+    /// `--force-new-cluster`: keep only this member. A member that has never run bootstraps as usual.
     ForceNewCluster,
 }
 
-/// Everything the plan needs from flags, environment and configuration file.
+/// Everything that the planner needs from flags, environment and configuration file.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct StartOptions {
     /// `--name`.
@@ -42,32 +42,32 @@ pub struct StartOptions {
     pub state: ClusterState,
     /// `--initial-advertise-peer-urls`.
     pub advertise_peer_urls: Vec<Url>,
-    /// `--max-learners`: how many members may only listen.
+    /// `--max-learners`.
     pub learners_max: usize,
-    /// Whether the rest of the cluster is given up.
+    /// Whether to force a new cluster.
     pub recovery: Recovery,
-    /// What members of the initial cluster say that run already. Asked only where nothing is on the disk.
+    /// The membership reported by members of the initial cluster that are already running. Queried only when nothing is
+    /// on disk.
     pub others: Option<RunningCluster>,
-    /// What the host names of [`StartOptions::to_resolve`] stand for, by `host:port`. A name that is missing could not be found.
+    /// The addresses of the hosts in [`StartOptions::to_resolve`], by `host:port`. A missing entry means that the
+    /// lookup failed.
     pub resolved: BTreeMap<String, SocketAddr>,
 }
 
-/// A cluster that runs, as one of its members tells it.
+/// A running cluster, as reported by one of its members.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct RunningCluster {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// Its members.
     pub members: Vec<Member>,
 }
 
 /// The members of an initial cluster by name, each with its sorted peer URLs.
 pub type Members = BTreeMap<String, Vec<Url>>;
 
-/// Reads `name=url,name=url,…`. A name may come more than once; empty parts are skipped.
+/// Parses `name=url,name=url,…`. A name may be repeated; empty parts are skipped.
 ///
 /// # Errors
-/// The first URL that is none.
+/// Returns the error of the first invalid URL.
 pub fn parse_members(text: &str) -> Result<Members, UrlFault> {
     let mut members = Members::new();
     for part in text.split(',').filter(|part| !part.is_empty()) {
@@ -80,15 +80,15 @@ pub fn parse_members(text: &str) -> Result<Members, UrlFault> {
     Ok(members)
 }
 
-/// `name=url` for each URL: the initial cluster of a member that was told nothing else.
+/// The default initial cluster of a single member: `name=url` for each URL.
 #[must_use]
 pub fn cluster_of_one(name: &str, urls: &[Url]) -> String {
     urls.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",")
 }
 
 impl StartOptions {
-    /// The `host:port`s the caller has to look up before planning: those that decide whether the advertised URLs and the
-    /// initial cluster name the same places. Usually none, since usually both are the same text.
+    /// The `host:port`s that the caller must resolve before planning, to decide whether the advertised URLs match the
+    /// initial cluster. Usually empty, because both are usually the same text.
     #[must_use]
     pub fn to_resolve(&self) -> Vec<String> {
         let Ok(members) = parse_members(&self.initial_cluster) else {
@@ -113,7 +113,7 @@ impl StartOptions {
         names
     }
 
-    /// The advertised URLs joined by commas, sorted.
+    /// The advertised URLs, sorted and joined by commas.
     #[must_use]
     pub fn advertised(&self) -> String {
         let mut urls = self.advertise_peer_urls.clone();

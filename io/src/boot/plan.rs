@@ -1,10 +1,11 @@
-//! The plan: what is on disk × what was asked × the machine, decided before anything is touched.
+//! Decides what a start does, from the disk state, the options and the host, before anything is written.
 //!
-//! Invariant: [`plan`] is a function. It reads no file and no clock, so the table below it is the whole truth about which starts
-//! are made and which are refused. In particular a directory that holds a member is never founded again, whatever the flags say.
+//! Invariant: [`plan`] is a pure function. It reads no file and no clock, so its table tests fully describe which
+//! starts are accepted and which are refused. In particular, a directory that holds a member is never bootstrapped
+//! again, whatever the flags say.
 //!
-//! Its other half is an order that the execution keeps: the log is made (whole, by a rename) before the store. So a log without a
-//! store is a first start that was cut short, and a store without a log is a log that was lost or is kept elsewhere.
+//! The planner relies on the WAL being created, atomically by a rename, before the store. A WAL without a store
+//! therefore means an interrupted first start, and a store without a WAL means that the WAL was lost or is elsewhere.
 
 use std::collections::BTreeSet;
 
@@ -18,79 +19,76 @@ use super::options::{ClusterState, Members, StartOptions, cluster_of_one, parse_
 use super::refusal::StartRefusal;
 use super::url::{self, Url};
 
-/// What `member` is called until a restore is whole. A member that was founded beside it would serve an empty store.
+/// The name of `member` until a restore completes. A member bootstrapped next to it would serve an empty store.
 pub const RESTORING: &str = "member.restoring";
 
-/// A start that may happen, and what to tell the operator about it.
+/// An accepted start, with warnings for the operator.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Planned {
-    /// What to do.
     pub plan: Plan,
-    /// What to log first.
+    /// Warnings to log before executing the plan.
     pub notices: Vec<StartWarning>,
 }
 
-/// What to do.
+/// The kind of start to perform.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Plan {
-    /// Found a cluster: make the log with these facts in it, then the store.
+    /// Bootstrap or join a cluster: create the WAL, then the store.
     Create(Create),
-    /// Go on with the log that is there.
+    /// Continue with the existing WAL.
     Restart(Restart),
-    /// Make the store from etcd's, then go on with the log that is there.
+    /// Create the store from etcd's database, then continue with the existing WAL.
     Import(Import),
 }
 
-/// How far the import of etcd's store has come.
+/// The work that remains to import etcd's database.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Import {
-    /// There is nothing that counts.
+    /// No usable store exists yet, so import everything.
     Whole,
-    /// The store is there, whole and unused; names have to be set right.
+    /// The store is complete and unused. Only etcd's database must still be renamed and the marker removed.
     Finish,
-    /// There are two stores. Their contents decide which one counts.
+    /// Both stores exist. Their contents decide which one is used.
     Again,
 }
 
-/// The facts of a new cluster.
+/// The identity of a new member and its cluster.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Create {
-    /// This member.
+    /// The local member's ID.
     pub member: MemberId,
-    /// The cluster.
     pub cluster: ClusterId,
-    /// All founding members by ascending id, this one among them. None in a cluster that runs: its log tells.
+    /// All initial members sorted by ID, including this one. Empty when joining, because the membership then comes from
+    /// the leader.
     pub founders: Vec<InitialMember>,
-    /// Those who are in the cluster already, for a first contact.
+    /// When joining, the other members of the cluster, used for the first peer connections.
     pub others: Vec<Member>,
 }
 
-/// The facts of a restart; ids and members come from the log and the store.
+/// The parameters of a restart. IDs and membership come from the WAL and the store.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Restart {
-    /// Whether there is a store. If there is none, the log must reach back to its first entry.
+    /// Whether a store exists. If not, the WAL must reach back to the first entry.
     pub store: Presence,
 }
 
-/// Something an operator should read although the start goes on.
+/// A condition to report to the operator that does not prevent the start.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum StartWarning {
-    /// The architecture gate was opened by `ETCD_UNSUPPORTED_ARCH`.
+    /// An unsupported architecture was allowed by `ETCD_UNSUPPORTED_ARCH`.
     UnsupportedArch {
-        /// The architecture.
         arch: String,
     },
-    /// A name in the data directory that no member writes.
+    /// The data directory has an entry that no member writes.
     ForeignFile {
-        /// The name.
         name: String,
     },
-    /// There is a log but no store; the store is made from the log.
+    /// There is a WAL but no store; the store is rebuilt from the WAL.
     StoreMissing,
 }
 
 impl Create {
-    /// The entries the log starts with. All of them count as committed, in term 1.
+    /// The entries that the log starts with. All are committed, in term 1.
     #[must_use]
     pub fn entries(&self) -> Vec<BootstrapEntry> {
         founding_entries(&self.founders)
@@ -98,7 +96,7 @@ impl Create {
 }
 
 impl Planned {
-    /// Whether this start runs on an architecture at the operator's own risk.
+    /// Whether this start runs on an unsupported architecture by the operator's override.
     #[must_use]
     pub fn is_at_own_risk(&self) -> bool {
         self.notices.iter().any(|notice| matches!(notice, StartWarning::UnsupportedArch { .. }))
@@ -106,7 +104,7 @@ impl Planned {
 }
 
 impl StartWarning {
-    /// The line to log.
+    /// The log message.
     #[must_use]
     pub const fn message(&self) -> &'static str {
         match self {
@@ -118,7 +116,7 @@ impl StartWarning {
         }
     }
 
-    /// The line's one field, if it has one.
+    /// The name and value of the log line's only field, if it has one.
     #[must_use]
     pub fn field(&self) -> Option<(&'static str, &str)> {
         match self {
@@ -132,7 +130,7 @@ impl StartWarning {
 /// Decides what this start does.
 ///
 /// # Errors
-/// Why it must not happen. Nothing was touched.
+/// Returns the reason for refusing the start. Nothing has been written.
 pub fn plan(found: &DataDir, asked: &StartOptions, machine: &Machine) -> Result<Planned, StartRefusal> {
     let mut notices = Vec::new();
     match machine.gate() {
@@ -174,7 +172,8 @@ fn foreign(names: &[String]) -> Vec<StartWarning> {
     names.iter().map(|name| StartWarning::ForeignFile { name: name.clone() }).collect()
 }
 
-/// `member` is there: with a log it is started again, without log and store its first start was cut short.
+/// Plans for a directory that contains `member`. With a WAL it restarts; with neither WAL nor store, its first start
+/// was interrupted.
 fn on_member(member: &MemberDir, asked: &StartOptions, notices: &mut Vec<StartWarning>) -> Result<Plan, StartRefusal> {
     use Presence::{Absent, Present};
     match (member.log, member.store, member.etcd_store) {
@@ -182,7 +181,7 @@ fn on_member(member: &MemberDir, asked: &StartOptions, notices: &mut Vec<StartWa
         (Present, Present, Present) if member.inner_log == Absent => Ok(Plan::Import(Import::Again)),
         (_, Present, Present) => Err(StartRefusal::TwoStores),
         (Absent, ..) if member.inner_log == Present => Err(StartRefusal::LogInside),
-        // Only a store of ours, which has run with the log that was named, says which of them counts.
+        // With two WALs, only an existing detcd store shows that the configured one is the right one.
         (Present, Absent, _) if member.inner_log == Present => Err(StartRefusal::TwoLogs),
         (Present, Absent, Present) => Ok(Plan::Import(Import::Whole)),
         (Absent, Absent, Present) => Err(StartRefusal::EtcdStoreWithoutLog),
@@ -197,10 +196,10 @@ fn on_member(member: &MemberDir, asked: &StartOptions, notices: &mut Vec<StartWa
     }
 }
 
-/// Founds a cluster, after the checks that etcd makes, in its order.
+/// Plans to bootstrap or join a cluster, after the same checks as etcd, in the same order.
 ///
 /// # Errors
-/// The first of them that fails.
+/// Returns the first check that fails.
 pub fn create(asked: &StartOptions) -> Result<Plan, StartRefusal> {
     let members = parse_members(&asked.initial_cluster)?;
     if !members.contains_key(&asked.name) {
@@ -223,7 +222,8 @@ pub fn create(asked: &StartOptions) -> Result<Plan, StartRefusal> {
     Ok(Plan::Create(Create { member: own.id, cluster: cluster_id(&ids), founders, others: Vec::new() }))
 }
 
-/// Joins a cluster that runs. It knows this member already: by its peer URLs, under an id that was made when it was added.
+/// Plans to join a running cluster, which already knows this member by its peer URLs, under the ID assigned when it was
+/// added.
 fn join(asked: &StartOptions, named: &Members) -> Result<Plan, StartRefusal> {
     let Some(others) = &asked.others else { return Err(StartRefusal::NobodyToJoin) };
     if asked.learners_max < others.members.iter().filter(|member| member.is_learner).count() {
@@ -246,7 +246,7 @@ fn join(asked: &StartOptions, named: &Members) -> Result<Plan, StartRefusal> {
         }
     }
     let own = own.expect("the local name is among the members");
-    // Whoever has served before has a vote and acknowledgements on a disk that this start does not see.
+    // A member that has served clients before has a vote and acknowledged entries on a disk that this start cannot see.
     if !own.client_urls.is_empty() {
         return Err(StartRefusal::AlreadyBootstrapped { member: own.id });
     }
@@ -266,7 +266,7 @@ fn check_unique(members: &Members) -> Result<(), StartRefusal> {
     Ok(())
 }
 
-/// The advertised peer URLs and those of this member in the initial cluster must be the same places.
+/// Checks that the advertised peer URLs match this member's URLs in the initial cluster.
 fn check_advertised(asked: &StartOptions, members: &Members) -> Result<(), StartRefusal> {
     let in_cluster = &members[&asked.name];
     let mut advertised = asked.advertise_peer_urls.clone();
@@ -293,12 +293,12 @@ fn check_advertised(asked: &StartOptions, members: &Members) -> Result<(), Start
     Err(StartRefusal::AdvertiseMismatch { text })
 }
 
-/// The URLs of one list that the other has not.
+/// The URLs in `these` that are not in `those`.
 fn missing(these: &[Url], those: &[Url]) -> Vec<String> {
     these.iter().filter(|url| !those.contains(url)).map(ToString::to_string).collect()
 }
 
-/// Whether two sorted lists mean the same places: as text, or else with their host names looked up.
+/// Checks that two sorted URL lists are equal, either as text or after resolving their host names.
 fn same_places(these: &[Url], those: &[Url], asked: &StartOptions) -> Result<(), String> {
     if these.len() != those.len() {
         let quoted = |urls: &[Url]| urls.iter().map(|url| format!("{:?}", url.as_str())).collect::<Vec<_>>().join(" ");

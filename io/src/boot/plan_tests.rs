@@ -1,11 +1,11 @@
-//! Directories × flags × machines, one row each: the whole of what a start may decide.
+//! Table tests of the planner, covering directory states, flags and hosts.
 
 use std::collections::BTreeMap;
 
 use super::super::options::{Recovery, RunningCluster};
 use super::*;
 
-/// Others say that these are the members of cluster 5.
+/// Adds a running cluster with the ID 5 and these members to the options.
 fn known(asked: StartOptions, members: &[(u64, &[&str])]) -> StartOptions {
     let member = |(id, urls): &(u64, &[&str])| Member {
         id: MemberId(*id),
@@ -17,7 +17,7 @@ fn known(asked: StartOptions, members: &[(u64, &[&str])]) -> StartOptions {
     StartOptions { others: Some(others), ..asked }
 }
 
-/// The same, but for one that was added and has not started yet.
+/// Marks one member of the running cluster as added but not started yet.
 fn unstarted(mut asked: StartOptions, id: u64) -> StartOptions {
     let others = asked.others.as_mut().unwrap();
     others.members.iter_mut().find(|member| member.id == MemberId(id)).unwrap().client_urls.clear();
@@ -54,19 +54,19 @@ fn member(log: bool, store: bool, etcd_store: bool) -> DataDir {
     })
 }
 
-/// A directory whose import was cut short after the store had got its name.
+/// A directory whose import was interrupted after the store was renamed into place.
 fn unfinished(log: bool, etcd_store: bool) -> DataDir {
     let DataDir::Member(found) = member(log, true, etcd_store) else { unreachable!() };
     DataDir::Member(MemberDir { import_marker: Presence::Present, ..found })
 }
 
-/// `--wal-dir` names another place than `member/wal`, where there is a log, too.
+/// A directory with a WAL in `member/wal` although `--wal-dir` points elsewhere.
 fn with_inner_log(log: bool, store: bool, etcd_store: bool) -> DataDir {
     let DataDir::Member(found) = member(log, store, etcd_store) else { unreachable!() };
     DataDir::Member(MemberDir { inner_log: Presence::Present, ..found })
 }
 
-/// One word for the decision, then the reason or the ids, then the notices.
+/// Formats a result as the decision, then the reason or the IDs, then the warnings.
 fn told(result: &Result<Planned, StartRefusal>) -> String {
     match result {
         Err(refusal) => format!("refuse {}: {refusal}", refusal.reason()),
@@ -100,7 +100,7 @@ fn existing(asked: StartOptions) -> StartOptions {
     StartOptions { state: ClusterState::Existing, ..asked }
 }
 
-/// One that joins, by a list in which it and another one are.
+/// Options for joining a running cluster of two members, one of which is the joining member.
 fn two_known() -> StartOptions {
     let joining = existing(cluster("b", MANY, "http://localhost:2380"));
     known(joining, &[(7, &["http://1.1.1.1:2380"]), (9, &["http://2.2.2.2:2380"])])
@@ -152,7 +152,7 @@ fn directories_decide() {
         (unfinished(true, false), text("import Finish")),
         (unfinished(false, true), text(two_stores)),
         (unfinished(false, false), text("refuse damaged_dir: data directory holds a store (member/lmdb) but no log")),
-        // A store of ours has run with the log that is named; what is in the other place was left there.
+        // An existing store has run with the configured WAL, so the one in the default location is a leftover.
         (with_inner_log(true, true, false), text("restart, store Present")),
         (with_inner_log(true, false, true), text(two_logs)),
         (with_inner_log(true, false, false), text(two_logs)),
@@ -295,7 +295,7 @@ fn flags_decide_only_where_there_is_no_log() {
             "refuse too_many_learners: membership: too many learner members in cluster",
         ),
         (
-            // The id that its URL and the token give, and it has published where clients reach it.
+            // The running member has the ID derived from this URL and token, and has published client URLs.
             known(cluster("a", many, "http://1.1.1.1:2380"), &[(0x9cb2_31a5_02b0_f225, &["http://1.1.1.1:2380"])]),
             "refuse already_bootstrapped: member 9cb231a502b0f225 has already been bootstrapped",
         ),

@@ -1,4 +1,5 @@
-//! Stores that a leader sent before this start: the one that the log names takes the present one's place, the others go.
+//! Recovers snapshots received from the leader before this start. The one recorded in the WAL replaces the current
+//! store, and the others are removed.
 
 use std::path::{Path, PathBuf};
 
@@ -10,10 +11,10 @@ use crate::disk::{Disk, exists};
 use crate::fault::Fault;
 use crate::wal;
 
-/// What a received store is called, up to its mark.
+/// The file name prefix of a received store. The snapshot's index and term follow it.
 const PREFIX: &str = "lmdb.received-";
 
-/// Where a received store waits.
+/// The path at which a received store waits to be installed.
 pub(crate) fn file(places: &MemberPaths, mark: LogPosition) -> PathBuf {
     places.member().join(format!("{PREFIX}{:016x}-{:016x}", mark.index.0, mark.term.0))
 }
@@ -24,9 +25,10 @@ fn parse(name: &str) -> Option<LogPosition> {
     Some(LogPosition::new(Index(number(index)?), Term(number(term)?)))
 }
 
-/// Puts a received store in the place of the present one if the log says that it counts, and removes those that do not. Nobody else uses the directory.
+/// Installs the received store that matches the WAL's newest snapshot record, and removes all others. The caller holds
+/// the directory lock.
 ///
-/// `takes_newest` is a known bug: the newest file counts, whatever the log says.
+/// `takes_newest` enables an injected bug: the newest file is installed regardless of the WAL.
 pub(crate) async fn settle<D: Disk>(disk: &D, places: &MemberPaths, takes_newest: bool) -> Result<(), Fault> {
     remove_unfinished(disk, &places.snap()).await?;
     let member = places.member();
@@ -34,7 +36,8 @@ pub(crate) async fn settle<D: Disk>(disk: &D, places: &MemberPaths, takes_newest
     let found = names.iter().filter_map(|name| parse(&name.to_string_lossy()));
     let found: Vec<LogPosition> = found.collect();
     let Some(oldest) = found.iter().map(|mark| mark.index).min() else { return Ok(()) };
-    // A log that cannot be read is told of where it is opened, and until then nothing is thrown away; so no more of it is read than is needed there.
+    // An unreadable WAL is reported later, when it is opened, and nothing is removed until then. So read no more of it
+    // here than opening it will.
     let Ok(marks) = wal::marks_from(disk, &places.wal_dir, oldest).await else { return Ok(()) };
     let newest = if takes_newest { found.iter().max().copied() } else { marks.last().map(|marked| marked.mark) };
     for mark in found {
@@ -49,7 +52,7 @@ pub(crate) async fn settle<D: Disk>(disk: &D, places: &MemberPaths, takes_newest
     sync(disk, &member).await
 }
 
-/// Makes the file of a received store that of the store, durably.
+/// Durably renames a received file to the store's data file.
 pub(crate) async fn put_in_place<D: Disk>(disk: &D, places: &MemberPaths, mark: LogPosition) -> Result<(), Fault> {
     let (waiting, store) = (file(places, mark), places.store());
     disk.create_dir_all(&store).await.map_err(Fault::disk("create", &store))?;
@@ -58,7 +61,7 @@ pub(crate) async fn put_in_place<D: Disk>(disk: &D, places: &MemberPaths, mark: 
     sync(disk, &places.member()).await
 }
 
-/// Removes files whose receiving was cut short: nobody names them.
+/// Removes partially received snapshots, to which nothing refers.
 async fn remove_unfinished<D: Disk>(disk: &D, directory: &Path) -> Result<(), Fault> {
     if !exists(disk, directory).await.map_err(Fault::disk("look for", directory))? {
         return Ok(());
@@ -98,7 +101,7 @@ mod tests {
         assert_eq!(parse("lmdb"), None);
     }
 
-    /// A member whose log has the record of a snapshot at 10, and a received store at `index`.
+    /// Builds a member whose WAL has a snapshot record at index 10, with a received store at `index`.
     async fn member(index: u64) -> (MemoryDisk, MemberPaths, LogPosition) {
         let (disk, places) = (MemoryDisk::new(), MemberPaths::new(PathBuf::from("/d"), None));
         disk.create_dir_all(&places.member()).await.unwrap();
@@ -123,7 +126,7 @@ mod tests {
         let (disk, places, mark) = member(10).await;
         let first = places.wal_dir.join("0000000000000000-0000000000000000.wal");
         let mut bytes = disk.bytes(&first).unwrap();
-        // A second file that begins with the record, and a first one with nothing lawful.
+        // Add a second segment that starts with the snapshot record, then corrupt the first.
         disk.put(&places.wal_dir.join("0000000000000001-000000000000000a.wal"), bytes.clone());
         bytes[30] ^= 1;
         disk.put(&first, bytes);
@@ -141,7 +144,7 @@ mod tests {
             for name in ["tmp.0a.3.snap.db", "kept.snap"] {
                 write_whole(&disk, &places.snap(), name, b"-").await.unwrap();
             }
-            // Twice, as after a crash.
+            // Run twice, as after a crash.
             for _ in 0..2 {
                 settle(&disk, &places, false).await.unwrap();
                 assert_eq!(disk.list(&places.snap()).await.unwrap(), ["kept.snap"]);

@@ -1,6 +1,7 @@
-//! Why a start is refused: typed, in etcd's words where etcd has some, and with what the operator should look at next.
+//! Errors that prevent a member from starting, with etcd's message where etcd has one and a hint for the operator.
 //!
-//! Invariant: a refusal is an answer, not an accident. Nothing was written to the data directory when one is returned.
+//! Invariant: these are expected outcomes of startup checks. Nothing has been written to the data directory when one is
+//! returned.
 
 use detcd_core::ids::MemberId;
 
@@ -8,70 +9,66 @@ use super::data_dir::NO_DIRECTORY;
 use super::url::UrlFault;
 use crate::fault::Obstacle;
 
-/// A start that will not happen.
+/// The reason why a member refuses to start.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum StartRefusal {
-    /// This machine's architecture is not one that etcd supports.
+    /// etcd does not support this machine's architecture.
     #[error("Refusing to run etcd on unsupported architecture since ETCD_UNSUPPORTED_ARCH is not set")]
     Architecture {
-        /// The architecture, by Go's name.
+        /// The architecture as Go names it (`GOARCH`).
         arch: String,
     },
-    /// Too few file descriptors to serve anybody.
+    /// The file descriptor limit is too low to serve clients.
     #[error("file descriptor limit of etcd process is too low; please set higher")]
     FdLimit {
-        /// The limit.
         limit: u64,
     },
-    /// `member` and `proxy` side by side.
+    /// The data directory contains both `member` and `proxy`.
     #[error("invalid datadir; both member and proxy directories exist")]
     MemberAndProxy,
-    /// The directory of a proxy of etcd's second API.
+    /// The data directory belonged to an etcd v2 proxy.
     #[error("v2 http proxy has already been deprecated in 3.6")]
     Proxy,
-    /// The path is the inner directory of a member.
+    /// The path is a `member` directory instead of its parent.
     #[error("data directory looks like the inside of a member: it holds {}", .names.join(", "))]
     InsideMember {
-        /// The names that tell.
+        /// The directory entries that identify it as one.
         names: Vec<String>,
     },
-    /// A directory that etcd wrote, without its log.
+    /// etcd's database exists, but no WAL.
     #[error("data directory holds a store of etcd (member/snap/db) but no log")]
     EtcdStoreWithoutLog,
-    /// Both stores.
+    /// Both detcd's store and etcd's database exist.
     #[error("data directory holds two stores: member/lmdb of detcd and member/snap/db of etcd")]
     TwoStores,
-    /// A log beside the store of etcd, and another one in `--wal-dir`.
+    /// There is one WAL next to etcd's database and another in `--wal-dir`.
     #[error("data directory holds a log of its own (member/wal), and --wal-dir names another log")]
     TwoLogs,
-    /// A store whose log lies beside it, while `--wal-dir` names an empty place.
+    /// The WAL is in the data directory, but `--wal-dir` points to a directory without one.
     #[error("data directory holds its log in member/wal, but --wal-dir names another place, where there is none")]
     LogInside,
-    /// A store without a log.
+    /// detcd's store exists, but no WAL.
     #[error("data directory holds a store (member/lmdb) but no log")]
     StoreWithoutLog,
-    /// A restore was killed, or is still at work.
+    /// A restore was killed or is still running.
     #[error("data directory holds a restore that is not finished (member.restoring)")]
     RestoreUnfinished,
-    /// Something is not what it has to be.
+    /// A path in the data directory has an unexpected type or content.
     #[error("data directory is damaged: {path}: {cause}")]
     Damaged {
-        /// The path that is wrong.
         path: String,
-        /// What is wrong with it.
         cause: String,
     },
-    /// The system does not let this process have the directory, or something in it.
+    /// The operating system denies access to the data directory or to a path in it.
     #[error("cannot access data directory: {path}: {cause}")]
     Barred {
-        /// What.
         path: String,
-        /// The system's answer.
+        /// The operating system's error message.
         cause: String,
-        /// What is in the way, if that is known.
+        /// The category of the error, if it is a known one.
         obstacle: Option<Obstacle>,
     },
-    /// Another process runs on the directory.
+    /// Another process is using the data directory.
     #[error("data directory is in use by another process: {path} is locked")]
     Locked {
         /// The locked file.
@@ -80,7 +77,7 @@ pub enum StartRefusal {
     /// `--initial-cluster` does not parse.
     #[error("error setting up initial cluster: {0}")]
     InitialCluster(#[from] UrlFault),
-    /// `--initial-cluster` does not name this member.
+    /// `--initial-cluster` does not list this member.
     #[error("couldn't find local name {name:?} in the initial cluster configuration")]
     NoLocalName {
         /// `--name`.
@@ -89,50 +86,48 @@ pub enum StartRefusal {
     /// `--initial-cluster` and `--initial-advertise-peer-urls` contradict each other.
     #[error("{text}")]
     AdvertiseMismatch {
-        /// etcd's text.
+        /// etcd's error message.
         text: String,
     },
-    /// A URL twice.
+    /// `--initial-cluster` contains a duplicate URL.
     #[error("initial cluster {cluster} has duplicate url")]
     DuplicateUrl {
         /// The initial cluster, sorted.
         cluster: String,
     },
-    /// Joining, but nobody is named who could be joined.
+    /// The member is to join a cluster, but there is no other member to contact.
     #[error("cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs")]
     NobodyToJoin,
-    /// It runs already, or has run.
+    /// The cluster has already seen this member start.
     #[error("member {member} has already been bootstrapped")]
     AlreadyBootstrapped {
-        /// The member.
         member: MemberId,
     },
-    /// The cluster that runs is not the one that was named.
+    /// The running cluster's membership does not match `--initial-cluster`.
     #[error("error validating peerURLs: {cause}")]
     JoinMismatch {
-        /// What differs.
         cause: String,
     },
-    /// The member has left its cluster for good.
+    /// The member was permanently removed from its cluster.
     #[error(
         "the member has been permanently removed from the cluster; the data-dir used by this member must be removed"
     )]
     Removed,
-    /// More learners than this member was told to take.
+    /// The cluster has more learners than `--max-learners` allows.
     #[error("membership: too many learner members in cluster")]
     TooManyLearners,
-    /// Something etcd can do and detcd cannot yet.
+    /// An etcd feature that detcd does not support yet.
     #[error("{what} is not built yet in detcd")]
     NotBuilt {
-        /// What was asked.
+        /// The requested operation.
         what: String,
-        /// The reason's label.
+        /// The value of the `reason` metric label.
         reason: &'static str,
     },
 }
 
 impl StartRefusal {
-    /// The `reason` label of `etcd_bootstrap_errors_total`. A closed set: it is a metric's label.
+    /// The `reason` label of `etcd_bootstrap_errors_total`. The set of values is fixed, to bound its cardinality.
     #[must_use]
     pub const fn reason(&self) -> &'static str {
         match self {
@@ -155,7 +150,7 @@ impl StartRefusal {
         }
     }
 
-    /// What the operator should look at, for the log line. Empty where the text already says it.
+    /// The `hint` field of the log message. Empty if the error message is sufficient.
     #[must_use]
     pub fn hint(&self) -> String {
         match self {
@@ -206,7 +201,7 @@ impl StartRefusal {
         }
     }
 
-    /// The exit code: 1 for all of them, as in etcd.
+    /// The process exit code. Always 1, as in etcd.
     #[must_use]
     pub const fn exit_code(&self) -> u8 {
         1

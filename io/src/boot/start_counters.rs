@@ -1,8 +1,10 @@
-//! Counters that outlive a start: a start that fails serves no metrics, so its failure is counted in a small file that the next
-//! start reads and shows.
+//! Startup counters that persist across restarts.
 //!
-//! Invariant: the journal is best effort in both directions. A damaged or foreign file counts as an empty one, and a journal that
-//! cannot be written never stops a start. It lies beside the data directory and is the only thing a refused start writes.
+//! A failed start serves no metrics, so the failure is recorded in a small journal file that the next start exports.
+//!
+//! Invariant: reading and writing the journal are best effort. A corrupt or unrecognized file counts as empty, and a
+//! write error never prevents a start. The journal is stored next to the data directory and is the only file that a
+//! refused start writes.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -12,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-/// What happened in the starts so far.
+/// Counters accumulated over all previous starts.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 #[serde(default)]
 pub struct StartCounters {
@@ -28,15 +30,15 @@ pub struct StartCounters {
     pub ready_seconds: Option<f64>,
 }
 
-/// No journal is longer than this; a longer file is not ours.
+/// A larger file is not a journal and is ignored.
 const JOURNAL_BYTES_MAX: u64 = 16 * 1024;
 
-/// Reasons become labels of a metric, so a file cannot bring in more, or longer ones, than we could ever write.
+/// Reasons become metric labels, so their number and length are limited even if the file was edited.
 const REASONS_MAX: usize = 32;
 const REASON_BYTES_MAX: usize = 32;
 
 impl StartCounters {
-    /// A start was refused or failed.
+    /// Records a refused or failed start.
     pub fn on_bootstrap_error(&mut self, reason: &str) {
         if is_reason(reason)
             && (self.bootstrap_errors.len() < REASONS_MAX || self.bootstrap_errors.contains_key(reason))
@@ -46,22 +48,22 @@ impl StartCounters {
         }
     }
 
-    /// A listener could not be bound or broke.
+    /// Records a listener that failed to bind or failed later.
     pub fn on_listener_failure(&mut self) {
         self.listener_failures = self.listener_failures.saturating_add(1);
     }
 
-    /// A start went on although the architecture is not supported.
+    /// Records a start on an unsupported architecture.
     pub fn on_unsupported_arch(&mut self) {
         self.unsupported_arch_runs = self.unsupported_arch_runs.saturating_add(1);
     }
 
-    /// Clients are served, so many seconds after the start.
+    /// Records the time from process start until clients are served.
     pub fn on_ready(&mut self, seconds: f64) {
         self.ready_seconds = Some(seconds);
     }
 
-    /// The journal's bytes.
+    /// Serializes the journal as one line of JSON.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = serde_json::to_vec(self).expect("maps with text keys and numbers always encode");
@@ -69,7 +71,7 @@ impl StartCounters {
         bytes
     }
 
-    /// Reads a journal. Anything that is none is an empty one.
+    /// Parses a journal. Invalid input yields an empty journal.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Self {
         if bytes.len() as u64 > JOURNAL_BYTES_MAX {
@@ -85,7 +87,7 @@ impl StartCounters {
     }
 }
 
-/// Where the journal of a data directory lies: beside it. `None` for a directory without a name of its own, such as `/` or `..`.
+/// The journal's path, next to the data directory. `None` if the path has no final component, such as `/` or `..`.
 #[must_use]
 pub fn path_beside(data_dir: &Path) -> Option<PathBuf> {
     let mut name = data_dir.file_name()?.to_owned();
@@ -104,10 +106,10 @@ pub fn load(path: &Path) -> StartCounters {
     }
 }
 
-/// Writes the journal whole or not at all.
+/// Writes the journal atomically.
 ///
 /// # Errors
-/// What the system said. The caller logs it and goes on.
+/// Any I/O error. The caller logs it and continues.
 pub fn save(path: &Path, journal: &StartCounters) -> io::Result<()> {
     let mut staged: OsString = path.as_os_str().to_owned();
     staged.push(".tmp");

@@ -1,8 +1,8 @@
-//! URLs as etcd's flags spell them: a scheme, a host with a port, and nothing else that counts.
+//! Parses the URLs in etcd's flags: a scheme, a host and a port.
 //!
-//! Invariant: a [`Url`] that exists was accepted by [`Url::parse`], so every http(s) URL has a `host:port` authority and no path.
-//! The general URL grammar is much wider than what names a member; a member's id is a hash of these very characters, so the
-//! text is kept as given (the scheme in lower case) and never normalised.
+//! Invariant: every [`Url`] was accepted by [`Url::parse`], so an http(s) URL has a `host:port` authority and no path.
+//! This is much stricter than the general URL grammar. Member IDs are hashes of the URL text, so the text is never
+//! normalized, except that the scheme is lowercased.
 
 use core::fmt;
 use std::ffi::{OsStr, OsString};
@@ -10,20 +10,20 @@ use std::net::IpAddr;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::PathBuf;
 
-/// How a listener or a peer is reached.
+/// The transport of a listener or peer.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum Scheme {
-    /// TCP in the clear.
+    /// Plaintext TCP.
     Http,
-    /// TCP under TLS.
+    /// TLS over TCP.
     Https,
-    /// A socket in the file system.
+    /// A Unix domain socket.
     Unix,
-    /// A socket in the file system, under TLS.
+    /// TLS over a Unix domain socket.
     Unixs,
 }
 
-/// One accepted URL. Ordered by its text, which is the order etcd hashes and prints lists in.
+/// A validated URL. Ordered by its text, which is the order in which etcd hashes and prints URL lists.
 #[derive(Clone, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct Url {
     text: String,
@@ -31,33 +31,31 @@ pub struct Url {
     authority: String,
 }
 
-/// Why a text is not a URL of a member, in etcd's words.
+/// A URL parse error, with etcd's message.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum UrlFault {
-    /// Not a URL at all.
+    /// The input is not a URL.
     #[error("parse {input:?}: {cause}")]
     Syntax {
-        /// The text as given.
         input: String,
-        /// What is wrong with it.
         cause: String,
     },
-    /// A scheme that no listener and no peer has.
+    /// The scheme is not supported.
     #[error("URL scheme must be http, https, unix, or unixs: {0}")]
     Scheme(String),
     /// Host or port is missing.
     #[error("URL address does not have the form \"host:port\": {0}")]
     Address(String),
-    /// Something follows the port.
+    /// A path follows the port.
     #[error("URL must not contain a path: {0}")]
     Path(String),
 }
 
 impl Url {
-    /// Parses one URL. Blanks around it are dropped.
+    /// Parses one URL, ignoring surrounding whitespace.
     ///
     /// # Errors
-    /// Tells what is wrong in the words that etcd uses.
+    /// The URL is invalid. The error has etcd's message.
     pub fn parse(input: &str) -> Result<Self, UrlFault> {
         let input = input.trim();
         let syntax = |cause: &str| UrlFault::Syntax { input: input.to_owned(), cause: cause.to_owned() };
@@ -108,7 +106,6 @@ impl Url {
         &self.text
     }
 
-    /// How it is reached.
     #[must_use]
     pub const fn scheme(&self) -> Scheme {
         self.scheme
@@ -129,7 +126,7 @@ impl Url {
         }
     }
 
-    /// A host that has to be looked up before it can be compared with another one: neither an address nor `localhost`.
+    /// The host, if it must be resolved before it can be compared: it is neither an IP address nor `localhost`.
     #[must_use]
     pub fn named_host(&self) -> Option<&str> {
         let (host, _port) = self.host_port()?;
@@ -139,7 +136,7 @@ impl Url {
 }
 
 impl Scheme {
-    /// The scheme as written.
+    /// The scheme as it appears in a URL.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -150,13 +147,13 @@ impl Scheme {
         }
     }
 
-    /// Whether TLS is spoken.
+    /// Whether the scheme uses TLS.
     #[must_use]
     pub const fn is_secure(self) -> bool {
         matches!(self, Self::Https | Self::Unixs)
     }
 
-    /// Whether it is a path of the file system.
+    /// Whether the scheme uses a Unix domain socket.
     #[must_use]
     pub const fn is_local(self) -> bool {
         matches!(self, Self::Unix | Self::Unixs)
@@ -169,7 +166,7 @@ impl fmt::Display for Url {
     }
 }
 
-/// An argument as text. Bytes that are not UTF-8 are percent-encoded, which [`socket_path`] reverses.
+/// Converts an argument to a string. Bytes that are not UTF-8 are percent-encoded; [`socket_path`] reverses this.
 #[must_use]
 pub fn escape_non_utf8(argument: &OsStr) -> String {
     let mut text = String::new();
@@ -180,7 +177,7 @@ pub fn escape_non_utf8(argument: &OsStr) -> String {
     text
 }
 
-/// The file that the path of a Unix socket URL names: percent-decoded, as in Go.
+/// Percent-decodes the path of a Unix socket URL, as Go does.
 #[must_use]
 pub fn socket_path(text: &str) -> PathBuf {
     let digit = |byte: &u8| char::from(*byte).to_digit(16);
@@ -199,17 +196,17 @@ pub fn socket_path(text: &str) -> PathBuf {
     OsString::from_vec(path).into()
 }
 
-/// Parses a comma separated list and sorts it. Repetitions stay: whoever needs a set removes them.
+/// Parses and sorts a comma-separated list. Duplicates are kept.
 ///
 /// # Errors
-/// The first part that is not a URL.
+/// The error of the first invalid URL.
 pub fn parse_list(list: &str) -> Result<Vec<Url>, UrlFault> {
     let mut urls = list.split(',').map(Url::parse).collect::<Result<Vec<_>, _>>()?;
     urls.sort();
     Ok(urls)
 }
 
-/// The texts of a list, joined by commas.
+/// Joins URLs with commas.
 #[must_use]
 pub fn join(urls: &[Url]) -> String {
     urls.iter().map(Url::as_str).collect::<Vec<_>>().join(",")
@@ -218,7 +215,7 @@ pub fn join(urls: &[Url]) -> String {
 /// Splits `host:port`, `[v6]:port`, `:port`.
 ///
 /// # Errors
-/// The reason in the words of Go's network library, which is what etcd prints.
+/// The message of Go's `net` package, which etcd prints.
 pub fn split_host_port(address: &str) -> Result<(&str, &str), String> {
     let fault = |why: &str| Err(format!("address {address}: {why}"));
     let Some(colon) = address.rfind(':') else {
@@ -251,7 +248,7 @@ pub fn split_host_port(address: &str) -> Result<(&str, &str), String> {
     Ok((host, port))
 }
 
-/// Scheme and the rest behind its colon; an empty scheme where there is none.
+/// Splits the input into the scheme and the text after its colon. The scheme is empty if there is none.
 fn split_scheme(input: &str) -> Result<(&str, &str), &'static str> {
     for (at, character) in input.char_indices() {
         match character {
@@ -265,7 +262,7 @@ fn split_scheme(input: &str) -> Result<(&str, &str), &'static str> {
     Ok(("", input))
 }
 
-/// What Go's URL parser refuses in an authority before anybody asks for a port.
+/// Applies the checks of Go's URL parser to an authority. A port is not required yet.
 fn check_authority(authority: &str) -> Result<(), String> {
     if let Some(bad) =
         authority.chars().find(|c| matches!(c, ' ' | '"' | '<' | '>' | '\\' | '^' | '`' | '{' | '|' | '}'))

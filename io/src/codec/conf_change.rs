@@ -1,4 +1,4 @@
-//! Membership changes that this member proposes, in etcd's bytes.
+//! Encodes the membership changes that this member proposes, in etcd's wire format.
 
 use bytes::Bytes;
 use detcd_core::ids::{MemberId, Ticket};
@@ -8,22 +8,22 @@ use prost::Message as _;
 
 use super::member;
 
-/// A change, as it is proposed.
+/// A membership change to propose.
 #[derive(Clone, Copy, Debug)]
 pub enum Proposed<'a> {
-    /// This member joins, with a vote.
+    /// Adds a voter.
     AddVoter(&'a Member),
-    /// This member joins, without a vote.
+    /// Adds a learner.
     AddLearner(&'a Member),
-    /// A learner gets its vote.
+    /// Promotes a learner to a voter.
     Promote,
-    /// A member leaves for good.
+    /// Removes a member permanently.
     Remove,
-    /// A member is reached elsewhere.
+    /// Updates a member's peer URLs.
     Update(&'a Member),
 }
 
-/// The payload of the change of `node`, which `ticket` finds again.
+/// Encodes a change of `node`. `ticket` matches the applied entry to its proposer.
 #[must_use]
 pub fn encode(ticket: Ticket, node: MemberId, change: &Proposed<'_>) -> Bytes {
     use raftpb::ConfChangeType::{

@@ -1,6 +1,7 @@
-//! Transactions that lie deeper in each other than the generated code goes: it ends at 49 levels, etcd's members do not.
+//! Decodes transactions that are nested deeper than the 49 levels that prost's generated code accepts.
 //!
-//! No client of ours brings one; an entry of another member may hold one, and is to be carried out like any other.
+//! detcd rejects such requests from its own clients, but an etcd member may propose one, and the committed entry must
+//! be applied like any other.
 
 use bytes::Bytes;
 use detcd_core::command::{Command, Header, Op, Request, TxnRequest};
@@ -11,28 +12,28 @@ use prost::Message as _;
 use super::request::{compare, delete_range, put, range};
 use super::wire::{self, Value};
 
-/// etcd's limit on the operations of a transaction is one on its levels, too: 128, unless it was raised.
+/// etcd's limit on operations per transaction (128 by default) also limits the nesting depth.
 const LEVELS_MAX: usize = 512;
 
-/// Where the generated code ends.
+/// The deepest nesting that the generated code decodes.
 const LEVELS_GENERATED: usize = 49;
 
-/// The fields of a request.
+/// Field numbers of `InternalRaftRequest`.
 const ID: u64 = 1;
 const TXN: u64 = 6;
 const HEADER: u64 = 100;
-/// Those of a transaction.
+/// Field numbers of `TxnRequest`.
 const COMPARE: u64 = 1;
 const SUCCESS: u64 = 2;
 const FAILURE: u64 = 3;
-/// The operation that is a transaction.
+/// The field number of a nested transaction in `RequestOp`.
 const INNER: u64 = 4;
 
-/// A transaction that is being read.
+/// A partially decoded transaction on the stack.
 struct Open {
     request: TxnRequest,
     rest: Bytes,
-    /// Which list of the one around it it belongs to.
+    /// The field of the parent transaction that contains it: success or failure.
     list: u64,
 }
 
@@ -42,7 +43,8 @@ impl Open {
     }
 }
 
-/// Reads a payload that is a transaction deeper than the generated code goes. `None` if it is anything else, or goes deeper still.
+/// Decodes a transaction that is too deep for the generated code. `None` for any other payload, or if it exceeds the
+/// depth limit.
 pub(super) fn request(payload: &Bytes) -> Option<Request> {
     let (mut id, mut header, mut found, mut rest) = (0, None, None, &payload[..]);
     while !rest.is_empty() {
@@ -58,7 +60,7 @@ pub(super) fn request(payload: &Bytes) -> Option<Request> {
     Some(Request { header: Header { id: Ticket(id), username, auth_revision }, command: Command::Txn(found?) })
 }
 
-/// Without recursion: the stack is not another member's to use up.
+/// Iterative, so that a peer's entry cannot overflow the stack.
 fn txn(message: Bytes) -> Option<TxnRequest> {
     let mut open = vec![Open { request: TxnRequest::default(), rest: message, list: 0 }];
     let mut deepest = 1;
@@ -68,7 +70,7 @@ fn txn(message: Bytes) -> Option<TxnRequest> {
             let Open { request, list, .. } = open.pop()?;
             match open.last_mut() {
                 Some(outer) => outer.add(list, Op::Txn(request)),
-                // Whatever the generated code refuses although it goes as deep is damaged.
+                // The generated code supports this depth and rejected the payload, so it is corrupt.
                 None => return (LEVELS_GENERATED < deepest).then_some(request),
             }
             continue;
@@ -104,7 +106,7 @@ fn op(kind: u64, body: Bytes) -> Option<Op> {
     }
 }
 
-/// Takes a field off the front of a message that has only messages in it.
+/// Consumes the next field of a message whose fields are all length-delimited.
 fn field(message: &mut Bytes) -> Option<(u64, Bytes)> {
     let mut rest = &message[..];
     let Some((number, Value::Bytes(body))) = wire::field(&mut rest) else { return None };
@@ -118,7 +120,7 @@ mod tests {
     use super::super::entry;
     use super::*;
 
-    /// A put inside so many transactions, each with a compare.
+    /// A put nested in `levels` transactions. Each inner transaction has a compare.
     fn nested(levels: usize) -> pb::TxnRequest {
         let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
         let mut op = pb::request_op::Request::RequestPut(put);

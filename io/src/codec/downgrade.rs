@@ -1,4 +1,4 @@
-//! The way to an older version as JSON: a row of bucket `cluster`, in the bytes that Go's encoder would write.
+//! Encodes the downgrade state in bucket `cluster` as JSON, byte for byte as Go does.
 
 use detcd_core::membership::Downgrade;
 use serde::Deserialize;
@@ -13,16 +13,16 @@ struct Json {
     enabled: bool,
 }
 
-/// Reads the row.
+/// Decodes the row.
 ///
 /// # Errors
-/// The bytes are no such JSON.
+/// The JSON is invalid.
 pub fn decode(bytes: &[u8]) -> Result<Downgrade, serde_json::Error> {
     let Json { target, enabled } = serde_json::from_slice(bytes)?;
     Ok(Downgrade { enabled, target })
 }
 
-/// The row.
+/// Encodes the row.
 #[must_use]
 pub fn encode(downgrade: &Downgrade) -> Vec<u8> {
     let Downgrade { enabled, target } = downgrade;

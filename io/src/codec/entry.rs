@@ -1,6 +1,7 @@
-//! Committed entries: an entry's payload to the engine's typed command, and back to bytes for those that this member itself proposes.
+//! Decodes committed entries into typed commands, and encodes this member's own proposals.
 //!
-//! A payload that cannot be understood is a [`Undecodable`]: the member stops, because skipping a committed entry would make it differ from the others.
+//! A payload that fails to decode is an [`Undecodable`] and stops the member, because skipping a committed entry would
+//! make it diverge from the cluster.
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use detcd_core::auth::AuthInfo;
@@ -20,36 +21,36 @@ use prost::encoding::{WireType, decode_key, decode_varint, message};
 use super::request::{delete_range, put, range, txn};
 use super::{deep, member, v2};
 
-/// Why a committed entry's payload cannot be understood.
+/// An error decoding the payload of a committed entry.
 #[derive(Debug, thiserror::Error)]
 pub enum Undecodable {
-    /// No such message.
+    /// The payload is not a valid protobuf message.
     #[error("not an internal request: {0}")]
     Bytes(#[from] prost::DecodeError),
-    /// What etcd up to 3.5 told its v2 store. Nothing is to be done about it: this alone is passed over.
+    /// A v2 store request written by etcd 3.5 or earlier. It has no effect, and is the only such error that is skipped.
     #[error("a request of the v2 store, which is gone, for {path}")]
     OfV2Store {
-        /// What it was about.
+        /// The key in the v2 store.
         path: String,
     },
-    /// The header with the request's id is missing.
+    /// The header that carries the request ID is missing.
     #[error("the request has no header")]
     NoHeader,
-    /// No field, or none that this version knows.
+    /// No command field is set, or none that this version knows.
     #[error("the request names no command that this version knows")]
     NoCommand,
-    /// A version that is not three numbers.
+    /// The version is not of the form `major.minor.patch`.
     #[error("not a version: {0:?}")]
     Version(String),
-    /// A membership change with a kind or context that makes no sense.
+    /// A membership change has an invalid type or context.
     #[error("not a membership change: {0}")]
     ConfChange(String),
 }
 
-/// Reads the payload of a normal entry.
+/// Decodes the payload of a normal entry.
 ///
 /// # Errors
-/// [`Undecodable`]: the member cannot go on.
+/// [`Undecodable`]: the member must stop.
 pub fn decode(payload: Bytes) -> Result<Request, Undecodable> {
     if let Some(request) = decode_common(&payload) {
         return Ok(request);
@@ -69,7 +70,7 @@ pub fn decode(payload: Bytes) -> Result<Request, Undecodable> {
     Ok(Request { header, command })
 }
 
-/// What the generated code does not read, though other members do.
+/// Decodes payloads that etcd accepts but the generated code rejects.
 fn decode_uncommon(payload: &Bytes) -> Option<Result<Request, Undecodable>> {
     if let Some(path) = v2::metadata_path(payload) {
         return Some(Err(Undecodable::OfV2Store { path: String::from_utf8_lossy(path).into_owned() }));
@@ -77,7 +78,7 @@ fn decode_uncommon(payload: &Bytes) -> Option<Result<Request, Undecodable>> {
     deep::request(payload).map(Ok)
 }
 
-/// The one field that is set. The order of the looks is that of the hot path; a request with several never comes from a member.
+/// Converts the one command field that is set, checking the most frequent ones first. Members never set several.
 fn command(request: pb::InternalRaftRequest) -> Result<Command, Undecodable> {
     if let Some(request) = request.put {
         return Ok(Command::Put(put(request)));
@@ -217,10 +218,10 @@ fn role_command(request: &pb::InternalRaftRequest) -> Option<AuthCommand> {
     }))
 }
 
-/// Reads the payload of a membership entry.
+/// Decodes the payload of a configuration change entry.
 ///
 /// # Errors
-/// [`Undecodable`]: the member cannot go on.
+/// [`Undecodable`]: the member must stop.
 pub fn decode_conf_change(payload: Bytes) -> Result<ConfChange, Undecodable> {
     let change = raftpb::ConfChange::decode(payload)?;
     let unclear = |what: &str| Undecodable::ConfChange(what.to_owned());
@@ -247,74 +248,46 @@ pub fn decode_conf_change(payload: Bytes) -> Result<ConfChange, Undecodable> {
     }
 }
 
-/// The field of the internal request that a message of ours goes into.
+/// The field number of each `InternalRaftRequest` command that this member proposes.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Field {
-    /// `put`.
     Put = 4,
-    /// `delete_range`.
     DeleteRange = 5,
-    /// `txn`.
     Txn = 6,
-    /// `compaction`.
     Compaction = 7,
-    /// `alarm`.
     Alarm = 10,
-    /// `lease_grant`.
     LeaseGrant = 8,
-    /// `lease_revoke`.
     LeaseRevoke = 9,
-    /// `lease_checkpoint`.
     LeaseCheckpoint = 11,
-    /// `auth_enable`.
     AuthEnable = 1000,
-    /// `auth_disable`.
     AuthDisable = 1011,
-    /// `authenticate`.
     Authenticate = 1012,
-    /// `auth_status`.
     AuthStatus = 1013,
-    /// `auth_user_add`.
     AuthUserAdd = 1100,
-    /// `auth_user_delete`.
     AuthUserDelete = 1101,
-    /// `auth_user_get`.
     AuthUserGet = 1102,
-    /// `auth_user_change_password`.
     AuthUserChangePassword = 1103,
-    /// `auth_user_grant_role`.
     AuthUserGrantRole = 1104,
-    /// `auth_user_revoke_role`.
     AuthUserRevokeRole = 1105,
-    /// `auth_user_list`.
     AuthUserList = 1106,
-    /// `auth_role_list`.
     AuthRoleList = 1107,
-    /// `auth_role_add`.
     AuthRoleAdd = 1200,
-    /// `auth_role_delete`.
     AuthRoleDelete = 1201,
-    /// `auth_role_get`.
     AuthRoleGet = 1202,
-    /// `auth_role_grant_permission`.
     AuthRoleGrantPermission = 1203,
-    /// `auth_role_revoke_permission`.
     AuthRoleRevokePermission = 1204,
-    /// `cluster_version_set`.
     ClusterVersionSet = 1300,
-    /// `cluster_member_attr_set`.
     ClusterMemberAttrSet = 1301,
-    /// `downgrade_info_set`.
     DowngradeInfoSet = 1302,
 }
 
-/// The number of the header's field.
+/// The field number of the request header.
 const HEADER: u32 = 100;
 
-/// The payload that carries `message` in `field` under `ticket`, with the name of whoever asks for it.
+/// Encodes an `InternalRaftRequest` with `message` in `field`, and a header with `ticket` and the caller's identity.
 ///
-/// Written field by field, in the order of their numbers: the generated struct has a place for every request there is, and moving it about
-/// costs more than the encoding.
+/// The fields are written directly, in field number order. The generated struct has a field for every request type, and
+/// moving it costs more than the encoding.
 #[must_use]
 pub fn encode(ticket: Ticket, info: AuthInfo, field: Field, message: &impl prost::Message) -> Bytes {
     let header = pb::RequestHeader { id: ticket.0, username: info.username, auth_revision: info.revision };
@@ -332,7 +305,7 @@ pub fn encode(ticket: Ticket, info: AuthInfo, field: Field, message: &impl prost
     out.freeze()
 }
 
-/// The common requests, without the generated struct: a header and one of put, delete and txn. `None`: look again, thoroughly.
+/// Fast path for a header plus one put, delete or txn, without the generated struct. `None`: use the full decoder.
 fn decode_common(payload: &Bytes) -> Option<Request> {
     let mut rest = payload.clone();
     let (mut header, mut command) = (None, None);

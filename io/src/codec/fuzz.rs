@@ -1,20 +1,20 @@
-//! What the fuzzer calls, and the stable tests too: any bytes as the requests of a log.
+//! Fuzz target that decodes arbitrary bytes as Raft log requests. The regular tests call it too.
 //!
-//! The invariant it checks: the short way of reading the common requests says what the thorough one says.
+//! It checks that the fast path for common requests agrees with the full decoder.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use detcd_core::command::Command;
 
 use super::entry::decode;
 
-/// Field 1 of a request: an old member's ticket. With it every payload has a header, and none is read the short way.
+/// Field 1 of a request, the legacy request ID. Prepending it gives every payload a header and bypasses the fast path.
 const OLD_TICKET: [u8; 2] = [0x08, 0x01];
 
-/// The first byte, and behind it the requests that can be read: each a length in two bytes, most significant first, and a
-/// payload. What cannot be read is passed over.
+/// Returns the first byte and the commands that follow it. Each payload has a two-byte big-endian length prefix.
+/// Payloads that fail to decode are skipped.
 ///
 /// # Panics
-/// If a request reads differently the other way: then there is a bug.
+/// If the two decoders disagree.
 #[must_use]
 pub fn commands(input: &[u8]) -> (u8, Vec<Command>) {
     let (first, mut rest) = input.split_first().map_or((0, input), |(first, rest)| (*first, rest));
@@ -31,7 +31,7 @@ pub fn commands(input: &[u8]) -> (u8, Vec<Command>) {
     (first, commands)
 }
 
-/// An input that is these payloads, of less than 64 KiB each.
+/// Builds a fuzz input from payloads of less than 64 KiB each.
 #[must_use]
 pub fn input(first: u8, payloads: &[Bytes]) -> Bytes {
     let mut input = BytesMut::new();

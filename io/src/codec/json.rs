@@ -1,17 +1,19 @@
-//! JSON in the bytes that Go's encoder would write. Rows of the store and `.snap` files hold it, and etcd's tools compare bytes.
+//! Encodes JSON byte for byte as Go does. Store rows and `.snap` files contain JSON, and etcd's tools compare the
+//! bytes.
 
 use serde::Serialize;
 
-/// A value as Go writes it: beside what JSON asks for, the five characters are escaped that could end a script or a line. They occur only inside strings.
+/// Serializes a value like Go's `encoding/json`, which also escapes `<`, `>`, `&`, U+2028 and U+2029. These occur only
+/// inside strings.
 ///
 /// # Panics
-/// A map's key is no text.
+/// If a map key is not a string.
 #[must_use]
 pub fn go_json(value: &(impl Serialize + ?Sized)) -> String {
     let plain = serde_json::to_string(value).expect("strings, numbers and maps of them are always JSON");
     let mut escaped = String::with_capacity(plain.len());
     let mut rest = plain.as_str();
-    // The two line ends of three bytes begin with this one.
+    // 0xe2 is the first UTF-8 byte of U+2028 and U+2029.
     while let Some(at) = rest.bytes().position(|byte| matches!(byte, b'<' | b'>' | b'&' | 0xe2)) {
         let (before, found) = rest.split_at(at);
         escaped.push_str(before);

@@ -1,4 +1,4 @@
-//! A member as JSON, in the bytes that Go's encoder would write: the rows of bucket `members` and the context of membership changes.
+//! Encodes members as JSON, byte for byte as Go does, for bucket `members` and for the context of membership changes.
 
 use detcd_core::ids::MemberId;
 use detcd_core::membership::Member;
@@ -6,12 +6,11 @@ use serde::{Deserialize, Deserializer};
 
 use super::json::go_json;
 
-/// A membership change's context: a member, or the promotion of one.
+/// The context of a membership change: a member, or a learner's promotion.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Context {
-    /// The member.
     pub member: Member,
-    /// Whether a learner gets its vote.
+    /// Whether the change promotes a learner.
     pub is_promote: bool,
 }
 
@@ -47,34 +46,34 @@ fn null_as_default<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Str
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
-/// Reads a context.
+/// Decodes the context of a membership change.
 ///
 /// # Errors
-/// The bytes are no such JSON.
+/// The JSON is invalid.
 pub fn decode_context(bytes: &[u8]) -> Result<Context, serde_json::Error> {
     let json: Json = serde_json::from_slice(bytes)?;
     let is_promote = json.is_promote;
     Ok(Context { member: json.into(), is_promote })
 }
 
-/// Reads a row of bucket `members`.
+/// Decodes a row of bucket `members`.
 ///
 /// # Errors
-/// The bytes are no such JSON.
+/// The JSON is invalid.
 pub fn decode(bytes: &[u8]) -> Result<Member, serde_json::Error> {
     Ok(decode_context(bytes)?.member)
 }
 
-/// Reads a list of members, as other members answer it.
+/// Decodes the member list that a peer returns.
 ///
 /// # Errors
-/// The bytes are no such JSON.
+/// The JSON is invalid.
 pub fn decode_list(bytes: &[u8]) -> Result<Vec<Member>, serde_json::Error> {
     let list: Vec<Json> = serde_json::from_slice(bytes)?;
     Ok(list.into_iter().map(Member::from).collect())
 }
 
-/// The JSON of `member`: fields in etcd's order, empty ones left out except the peer URLs.
+/// Encodes `member` with the fields in etcd's order. Empty fields are omitted, except for the peer URLs.
 #[must_use]
 pub fn encode(member: &Member) -> Vec<u8> {
     let mut text = format!("{{\"id\":{},\"peerURLs\":{}", member.id.0, go_json(&member.peer_urls));
@@ -93,7 +92,7 @@ pub fn encode(member: &Member) -> Vec<u8> {
     text.into_bytes()
 }
 
-/// The JSON of the promotion of a learner, as etcd writes it.
+/// Encodes the context of a learner's promotion, as etcd does.
 #[must_use]
 pub fn encode_promotion(id: MemberId) -> Vec<u8> {
     format!("{{\"id\":{},\"peerURLs\":null,\"isPromote\":true}}", id.0).into_bytes()

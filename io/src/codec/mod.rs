@@ -1,4 +1,4 @@
-//! Bytes to values and back, for everything the log and the services share: pure functions, no state.
+//! Stateless encoding and decoding of the values that the Raft log and the services share.
 
 pub mod conf_change;
 mod deep;

@@ -1,9 +1,9 @@
-//! A tenant's quota as the value of its key: JSON, so that any client can set one.
+//! Encodes a tenant's quota as the JSON value of its key, so that any client can set one.
 
 use detcd_core::tenant::Quota;
 use serde::{Deserialize, Serialize};
 
-/// A name that is misspelt must not pass for no limit.
+/// Unknown fields are rejected, so that a typo is not read as "no limit".
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields, expecting = "an object with bytes, keys or rate")]
 struct Row {
@@ -12,16 +12,16 @@ struct Row {
     rate: Option<u64>,
 }
 
-/// The value.
+/// Encodes a quota as JSON.
 #[must_use]
 pub fn encode(Quota { bytes, keys, rate }: Quota) -> Vec<u8> {
     serde_json::to_vec(&Row { bytes, keys, rate }).expect("numbers encode")
 }
 
-/// The quota in a value.
+/// Decodes a quota, ignoring a leading byte order mark.
 ///
 /// # Errors
-/// What is wrong with it.
+/// The JSON parser's message.
 pub fn decode(value: &[u8]) -> Result<Quota, String> {
     let value = value.strip_prefix("\u{feff}".as_bytes()).unwrap_or(value);
     let Row { bytes, keys, rate } = serde_json::from_slice(value).map_err(|error| error.to_string())?;

@@ -1,6 +1,7 @@
-//! Requests: protocol buffers to the engine's types. The same conversions serve a client's request and a committed entry.
+//! Converts protobuf requests to the core's types, for both client requests and committed entries.
 //!
-//! Nothing is judged here: unknown enum numbers are kept, absent operations stay absent. What a number means is the engine's affair.
+//! Nothing is validated here: unknown enum values are preserved and absent operations stay absent. The core interprets
+//! them.
 
 use detcd_core::command::{
     Compare, CompareOperand, CompareResult, CompareTarget, DeleteRangeRequest, Op, PutRequest, RangeRequest, SortOrder,
@@ -9,7 +10,6 @@ use detcd_core::command::{
 use detcd_core::ids::LeaseId;
 use detcd_proto::etcdserverpb as pb;
 
-/// A range.
 #[must_use]
 pub fn range(request: pb::RangeRequest) -> RangeRequest {
     RangeRequest {
@@ -29,7 +29,6 @@ pub fn range(request: pb::RangeRequest) -> RangeRequest {
     }
 }
 
-/// A put.
 #[must_use]
 pub fn put(request: pb::PutRequest) -> PutRequest {
     PutRequest {
@@ -42,13 +41,12 @@ pub fn put(request: pb::PutRequest) -> PutRequest {
     }
 }
 
-/// A range delete.
 #[must_use]
 pub fn delete_range(request: pb::DeleteRangeRequest) -> DeleteRangeRequest {
     DeleteRangeRequest { key: request.key, range_end: request.range_end, prev_kv: request.prev_kv }
 }
 
-/// A transaction, with those inside it. Its depth is bounded by the decoder that made it.
+/// Converts a transaction recursively. The protobuf decoder has already limited its depth.
 #[must_use]
 pub fn txn(request: pb::TxnRequest) -> TxnRequest {
     TxnRequest {

@@ -1,11 +1,12 @@
-//! What etcd up to 3.5 told its v2 store, which is gone: a member's attributes and the cluster's version.
+//! Recognizes the v2 store requests with which etcd 3.5 and earlier set member attributes and the cluster version.
 //!
-//! A log that began under such an etcd and was not closed in order still holds these two, in the format of that store. They are passed over: members publish their attributes at each start, and the version
-//! has been told anew. Everything else that cannot be decoded is damage.
+//! A WAL that was started by such an etcd and not closed cleanly may still contain them. They are skipped: members
+//! publish their attributes at every start, and the version has been set again since. Any other undecodable entry is
+//! corruption.
 
 use super::wire::{self, Value};
 
-/// The path of such a request; `None` if the payload is anything else.
+/// Returns the v2 key that such a request sets, or `None` for any other payload.
 pub(super) fn metadata_path(payload: &[u8]) -> Option<&[u8]> {
     let (mut method, mut path, mut rest) = (&b""[..], &b""[..], payload);
     while !rest.is_empty() {
@@ -30,7 +31,7 @@ pub(super) fn metadata_path(payload: &[u8]) -> Option<&[u8]> {
 mod tests {
     use super::*;
 
-    /// As etcd 3.5 wrote it: every field, also those without a value.
+    /// Encodes a request as etcd 3.5 did, including fields with zero values.
     fn request(method: &str, path: &str) -> Vec<u8> {
         let field = |tag: u8, text: &str| [&[tag, u8::try_from(text.len()).expect("short")], text.as_bytes()].concat();
         let value = r#"{"name":"a"}"#;

@@ -1,19 +1,20 @@
-//! The fields of protobuf messages, for what is read too often to go the long way round a generated message. What is written takes its numbers from `prost::encoding`.
+//! A minimal protobuf field reader for hot paths where the generated code is too slow. Encoders use `prost::encoding`.
 //!
-//! Whoever reads by these takes only what every member writes, and leaves everything else to the generated code, errors included.
+//! Callers accept only the encoding that members normally produce. They leave all other input, and error reporting, to
+//! the generated code.
 
-/// What a field holds.
+/// The value of a field, by wire type.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Value<'a> {
-    /// A number of one to ten bytes.
+    /// A varint of one to ten bytes.
     Number(u64),
-    /// Bytes, or a message in it.
+    /// A length-delimited value: bytes or a nested message.
     Bytes(&'a [u8]),
-    /// Four or eight bytes; no message between members has any.
+    /// A 32-bit or 64-bit value. Peer messages have none.
     Fixed(&'a [u8]),
 }
 
-/// Takes a number off the front; `None` if there is none.
+/// Consumes a varint. `None` if it is truncated or overflows.
 #[inline]
 pub(crate) fn number(bytes: &mut &[u8]) -> Option<u64> {
     if let [byte @ ..0x80, rest @ ..] = *bytes {
@@ -28,7 +29,7 @@ fn number_of_several(bytes: &mut &[u8]) -> Option<u64> {
     for (at, byte) in bytes.iter().enumerate().take(10) {
         value |= u64::from(byte & 0x7f) << (7 * at);
         if *byte < 0x80 {
-            // The tenth has room for one bit.
+            // The tenth byte may contribute only one bit.
             let fits = at < 9 || *byte < 2;
             *bytes = &bytes[at + 1..];
             return fits.then_some(value);
@@ -37,7 +38,7 @@ fn number_of_several(bytes: &mut &[u8]) -> Option<u64> {
     None
 }
 
-/// Takes a field off the front, its number first; `None` if there is none. Groups are no part of any message.
+/// Consumes a field and returns its number and value. `None` if it is malformed or a group, which no message uses.
 #[inline]
 pub fn field<'a>(bytes: &mut &'a [u8]) -> Option<(u64, Value<'a>)> {
     let key = number(bytes)?;

@@ -1,50 +1,53 @@
-//! Appends that go past the system's cache (`O_DIRECT`).
+//! WAL appends that bypass the page cache (`O_DIRECT`).
 //!
-//! A log is synced after every write, and read only by the next start. To keep its pages, and then to find and write them, costs the system more than the write itself.
+//! The WAL is synced after every write and normally read only at the next start. Caching its pages, then finding and
+//! flushing them, costs the kernel more than the write itself.
 //!
-//! The invariant: the disk gets what it would get from the cache, whole blocks with the earlier bytes of the first one and zeros behind the last byte; and the file gets no longer. The sync is still needed.
+//! Invariant: the disk receives the same data as through the page cache: whole blocks, with the existing bytes of the
+//! first block preserved and zeros after the last byte. The file is never extended. An fsync is still required.
 
 use std::fs;
 use std::io;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 
-/// What places, lengths and memory are multiples of.
+/// The alignment of offsets, lengths and buffers.
 const BLOCK_BYTES: usize = 4096;
-/// A larger append is left to the cache, which spares a copy here.
+/// Larger appends go through the page cache, which saves a copy here.
 const APPEND_BYTES_MAX: usize = 256 << 10;
 
-/// A small append that reaches new blocks writes so many bytes, the rest of them zeros. The first write to a block changes the file's metadata, which the sync must then write, too; so only few syncs have to.
+/// A small append that reaches unwritten blocks is padded with zeros to this size. The first write to a block changes
+/// the file's metadata, which the fsync must also write. Padding keeps such fsyncs rare.
 const AHEAD_BYTES: usize = 128 << 10;
-/// What is small: larger appends would soon have used the zeros up, and so be written twice for little.
+/// The largest append that is padded. Larger ones would overwrite the zeros too soon to justify writing them.
 const SMALL_BYTES_MAX: usize = 8 << 10;
 const _: () = assert!(BLOCK_BYTES + SMALL_BYTES_MAX <= AHEAD_BYTES && AHEAD_BYTES <= APPEND_BYTES_MAX);
 
-/// Whether a file is written so.
+/// Whether a file uses direct I/O.
 #[derive(Debug, Default)]
 pub(super) enum Direct {
-    /// Not yet, or the file was changed in another way since.
+    /// Not tried yet, or the file has since been modified by something other than an append.
     #[default]
     Untried,
     Open(Appender),
-    /// The system does not let it.
+    /// The kernel or file system rejected direct I/O.
     Refused,
 }
 
-/// The file once more, and its end.
+/// A second descriptor of the file, opened with `O_DIRECT`, and the state of its tail.
 #[derive(Debug)]
 pub(super) struct Appender {
     file: fs::File,
     size_bytes: u64,
-    /// Where the last append ended. The bytes of its block up to there are at the beginning of the blocks in `memory`.
+    /// The end offset of the last append. The bytes of its partial last block are at the aligned start of `memory`.
     end: Option<u64>,
-    /// Up to where blocks were written.
+    /// The end offset of the blocks written so far.
     written: u64,
     memory: Vec<u8>,
 }
 
 impl Direct {
-    /// Writes `bytes` to `file`, which has only zeros from `offset` on.
+    /// Writes `bytes` to `file`, which must contain only zeros from `offset` on.
     pub(super) fn append(&mut self, file: &fs::File, bytes: &[u8], offset: u64) -> io::Result<()> {
         if matches!(self, Self::Untried) {
             *self = Appender::open(file).map_or_else(|error| Self::refused(&error), Self::Open);
@@ -53,7 +56,7 @@ impl Direct {
             && appender.takes(bytes, offset)
         {
             match appender.append(file, bytes, offset) {
-                // Its blocks are larger, for instance. Nothing was written.
+                // For example, the device needs a larger alignment. Nothing was written.
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => *self = Self::refused(&error),
                 written => return written,
             }
@@ -69,7 +72,7 @@ impl Direct {
 
 impl Appender {
     fn open(file: &fs::File) -> io::Result<Self> {
-        // The file may have another name by now.
+        // The file may have been renamed since it was opened.
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
         Self::over(fs::File::options().write(true).custom_flags(nix::libc::O_DIRECT).open(path)?)
     }
@@ -122,7 +125,7 @@ mod tests {
         proptest::collection::vec(prop_oneof![1..3 * BLOCK_BYTES, edges], 1..8)
     }
 
-    /// Who overwrites the file behind the appender's back sees how far each append reaches.
+    /// Fills the file with 0xff past each append to observe how many blocks the append zeroes.
     #[test]
     fn small_appends_write_ahead_once_and_large_ones_never() {
         let file = tempfile::tempfile().unwrap();

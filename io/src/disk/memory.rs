@@ -1,7 +1,7 @@
-//! A disk in memory, for tests and fuzzing: quick, shared by its clones, and able to be full or to fail one sync.
+//! An in-memory disk for tests and fuzzing. Clones share it, and it can inject a full disk or fsync failures.
 //!
-//! The invariant: it behaves like the real disk as long as nothing crashes (locks between open files included). It loses nothing at a
-//! crash; the simulator's disk does.
+//! Invariant: without crashes it behaves like the real disk, including locks between open files. Unlike the simulator's
+//! disk, it never loses unsynced data.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use super::{Access, Disk, File, Kind, Lock, Stat};
 
-/// A disk in memory. Clones share it.
+/// An in-memory disk. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryDisk {
     tree: Arc<Mutex<Tree>>,
@@ -54,17 +54,17 @@ impl MemoryDisk {
         Self::default()
     }
 
-    /// From now on `allocate` beyond this length finds the disk full; `None` lifts that.
+    /// Makes `allocate` fail with a full disk beyond this length. `None` removes the limit.
     pub fn limit_allocation(&self, bytes_max: Option<u64>) {
         held(&self.tree).allocation_max = bytes_max;
     }
 
-    /// The next `count` syncs of a file fail.
+    /// Makes the next `count` file syncs fail.
     pub fn fail_syncs(&self, count: u64) {
         held(&self.tree).failing_syncs = count;
     }
 
-    /// How many syncs of files were asked for.
+    /// The number of file syncs so far, including failed ones.
     #[must_use]
     pub fn syncs(&self) -> u64 {
         held(&self.tree).syncs
@@ -79,7 +79,7 @@ impl MemoryDisk {
         }
     }
 
-    /// Puts a file with these bytes in place, directories above it included.
+    /// Creates or replaces a file, and creates its parent directories.
     pub fn put(&self, path: &Path, bytes: Vec<u8>) {
         let mut tree = held(&self.tree);
         if let Some(parent) = path.parent() {
@@ -198,7 +198,7 @@ impl Disk for MemoryDisk {
     }
 
     async fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        // Where relative paths begin, there is always a directory.
+        // The working directory always exists.
         if path == Path::new(".") {
             return Ok(());
         }

@@ -1,7 +1,7 @@
-//! The machine's own disk: plain system calls that block in place.
+//! The real file system, through blocking system calls.
 //!
-//! The invariant: one call of the trait is one thing asked of the system (and its repetition when a signal cut it short); nothing is
-//! buffered, retried after an error, or done on another thread.
+//! Invariant: each trait call is one operation of the operating system, repeated only after `EINTR`. Nothing is
+//! buffered, retried after an error, or moved to another thread.
 
 use std::ffi::OsString;
 use std::fs;
@@ -20,14 +20,14 @@ const DIRECTORY_MODE: u32 = 0o700;
 /// Allocations from this size on are first compared with the free space of the file system.
 const CHECKED_BYTES_MIN: u64 = 16 << 20;
 
-/// The disk of this machine.
+/// The local file system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealDisk {
-    /// Whether nothing is made durable: a power cut may take what was promised, and leave files that no start can read.
+    /// Disables fsync. A power failure may then lose acknowledged writes and leave files that prevent a restart.
     pub skips_fsync: bool,
 }
 
-/// An open file of this machine.
+/// An open file on the local file system.
 #[derive(Debug)]
 pub struct RealFile {
     file: fs::File,
@@ -40,7 +40,7 @@ impl RealFile {
         self.direct.lock().expect("a panic ends the process")
     }
 
-    /// The file, for a change that is no append.
+    /// Returns the file for a modification other than an append, and resets the direct I/O state.
     fn changed(&self) -> &fs::File {
         *self.direct() = Direct::default();
         &self.file
@@ -180,8 +180,8 @@ pub(crate) fn free_bytes(file: &fs::File) -> Option<RangeInclusive<u64>> {
     system::free_bytes(file)
 }
 
-/// Extends a file to at least this length and allocates its blocks, where the file system can. A failure leaves the
-/// length as it was.
+/// Extends a file to at least this length and allocates its blocks, if the file system supports that. On failure the
+/// length is unchanged.
 pub(crate) fn allocate(file: &fs::File, size_bytes: u64) -> io::Result<()> {
     let before = file.metadata()?;
     // XFS requires free space for the whole range of an `fallocate`, even for the part that is already allocated.
@@ -199,7 +199,7 @@ pub(crate) fn allocate(file: &fs::File, size_bytes: u64) -> io::Result<()> {
         Ok(system::Answer::Unsupported) if before.len() < size_bytes => file.set_len(size_bytes),
         Ok(_) => Ok(()),
         Err(error) => {
-            // ext4 keeps the blocks that it found before it ran out.
+            // ext4 keeps the blocks that it allocated before it ran out of space.
             if before.len() < file.metadata()?.len() {
                 file.set_len(before.len())?;
             }
@@ -208,8 +208,9 @@ pub(crate) fn allocate(file: &fs::File, size_bytes: u64) -> io::Result<()> {
     }
 }
 
-/// What the standard library does not offer. etcd locks with open file description locks, which do not see `flock`: to keep an etcd
-/// out, and to be kept out by one, the same kind is used here, and `flock` only where a file system lacks it (as etcd does).
+/// System calls that the standard library lacks. etcd uses open file description (OFD) locks, which do not conflict
+/// with `flock`. So that etcd and detcd exclude each other, detcd uses them too, and like etcd falls back to `flock`
+/// only if the file system lacks them.
 #[cfg(target_os = "linux")]
 mod system {
     use std::fs;
@@ -224,7 +225,7 @@ mod system {
     use crate::disk::Lock;
     pub(super) use crate::disk::direct::Direct;
 
-    /// At least what the system keeps of a file as one piece.
+    /// An upper bound on the page size.
     const PAGE_BYTES: i64 = 64 * 1024;
 
     #[derive(Debug, Eq, PartialEq)]
@@ -236,7 +237,7 @@ mod system {
     /// Quotas are not included.
     pub(super) fn free_bytes(file: &fs::File) -> Option<super::RangeInclusive<u64>> {
         let stat = nix::sys::statvfs::fstatvfs(file).ok().filter(|stat| 0 < stat.blocks())?;
-        // The owner stands for the user of this process. Only root may use the blocks that ext4 reserves.
+        // The file's owner stands in for this process's user. Only root may use the blocks that ext4 reserves.
         let is_root = std::os::unix::fs::MetadataExt::uid(&file.metadata().ok()?) == 0;
         let blocks = if is_root { stat.blocks_free() } else { stat.blocks_available() };
         let bytes = |blocks| u64::try_from(u128::from(blocks) * u128::from(stat.fragment_size())).ok();
@@ -256,17 +257,19 @@ mod system {
         }
     }
 
-    /// Room that was taken and never written counts as no data, but for what of it the system has read ahead. So that is let go, and no more is read ahead: else whoever reads on finds data until the end.
+    /// `SEEK_DATA` treats preallocated, unwritten space as a hole, except for pages that readahead has cached. So those
+    /// pages are dropped and readahead is disabled. Otherwise a sequential reader would find data up to the end of the
+    /// file.
     pub(super) fn data_from(file: &fs::File, offset: u64) -> io::Result<Option<Range<u64>>> {
         let place = i64::try_from(offset).map_err(|_| io::ErrorKind::FileTooLarge)?;
         for advice in [PosixFadviseAdvice::POSIX_FADV_RANDOM, PosixFadviseAdvice::POSIX_FADV_DONTNEED] {
-            // A whole page goes or stays. Where the system takes no advice, it is only slower.
+            // Only whole pages are dropped. If the advice is ignored, the scan is merely slower.
             let _ = posix_fadvise(file, place / PAGE_BYTES * PAGE_BYTES, 0, advice);
         }
         let data = match lseek(file, place, Whence::SeekData) {
             Ok(data) => data,
             Err(Errno::ENXIO) => return Ok(None),
-            // Not every file system knows.
+            // Not every file system supports `SEEK_DATA`.
             Err(Errno::EINVAL | Errno::EOPNOTSUPP | Errno::ENOSYS) => return Ok(Some(offset..u64::MAX)),
             Err(errno) => return Err(errno.into()),
         };
@@ -274,7 +277,7 @@ mod system {
         Ok(Some(data.unsigned_abs()..end.unsigned_abs()))
     }
 
-    /// `None` where this kind of lock does not exist.
+    /// Tries to take an OFD lock. `None` if they are unsupported.
     pub(super) fn lock(file: &fs::File) -> io::Result<Option<Lock>> {
         let exclusive = i16::try_from(libc::F_WRLCK).map_err(io::Error::other)?;
         let from_start = i16::try_from(libc::SEEK_SET).map_err(io::Error::other)?;
@@ -288,7 +291,7 @@ mod system {
     }
 }
 
-/// Elsewhere none of it exists.
+/// Fallbacks for other operating systems.
 #[cfg(not(target_os = "linux"))]
 mod system {
     use std::fs;

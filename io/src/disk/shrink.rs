@@ -1,5 +1,7 @@
-//! The room of a large file, given back piece by piece. A file system frees a file of some hundred megabytes in one go, and whoever syncs
-//! another file waits for it meanwhile: 90 ms for 400 MB, seen from a log on the same disk.
+//! Frees a large file's disk space by truncating it in steps.
+//!
+//! A file system frees a file of hundreds of megabytes in one operation, which stalls fsyncs of other files: 400 MB
+//! delayed a WAL on the same disk by 90 ms.
 
 use std::io;
 use std::time::Duration;
@@ -7,14 +9,14 @@ use std::time::Duration;
 use super::File;
 use crate::clock::Instant;
 
-/// What is given back at a time: some milliseconds of the disk's.
+/// Bytes freed per step, which takes the disk a few milliseconds.
 const PIECE_BYTES: u64 = 4 << 20;
-/// The same of a file of the log, which is smaller, and leaves while clients write.
+/// Bytes freed per step for a WAL segment, which is smaller and is purged while clients write.
 const LOG_PIECE_BYTES: u64 = 1 << 20;
-/// The least rest between two pieces.
+/// The minimum pause between two steps.
 const REST_LEAST: Duration = Duration::from_millis(1);
 
-/// A file that gets shorter until nothing is left of it.
+/// A file that is being truncated to zero in steps.
 #[derive(Debug)]
 pub struct Shrinking<F> {
     file: F,
@@ -23,7 +25,7 @@ pub struct Shrinking<F> {
 }
 
 impl<F: File> Shrinking<F> {
-    /// Begins with a file that is open for writing, and that nobody needs any more.
+    /// Takes a file that is open for writing and no longer needed.
     ///
     /// # Errors
     /// The disk failed.
@@ -32,7 +34,7 @@ impl<F: File> Shrinking<F> {
         Ok(Self { file, size_bytes, piece_bytes: PIECE_BYTES })
     }
 
-    /// The same for a file of the log that was removed. `None`: somebody keeps it under another name.
+    /// Takes a WAL segment that was unlinked. `None` if it still has a hard link, and so must not be truncated.
     ///
     /// # Errors
     /// The disk failed.
@@ -43,7 +45,7 @@ impl<F: File> Shrinking<F> {
         Ok(Some(Self { piece_bytes: LOG_PIECE_BYTES, ..Self::begin(file).await? }))
     }
 
-    /// Gives a piece back. Answers how long to rest before the next one, if there is one.
+    /// Truncates one step. Returns the pause before the next one, or `None` once the file is empty.
     ///
     /// # Errors
     /// The disk failed.
@@ -55,7 +57,7 @@ impl<F: File> Shrinking<F> {
     }
 }
 
-/// Empties a file that is open for writing, with rests.
+/// Truncates a file that is open for writing to zero, pausing between steps.
 ///
 /// # Errors
 /// The disk failed.

@@ -1,7 +1,10 @@
-//! The driver's half of durability: what is on its way to the log, what to the store, and when.
+//! Schedules the driver's WAL writes, store commits and snapshot records.
 //!
-//! The order that a crash cannot break: an entry is durable in the log before it is applied (the engine sees to it), so no batch ever holds more than the log; a log
-//! snapshot mark is written only when the store is durable at its index; and only then are log files released.
+//! Crash safety depends on this order:
+//!
+//! 1. An entry is durable in the WAL before it is applied (Raft ensures this), so no batch is ahead of the WAL.
+//! 2. A snapshot record is written only after the store is durable at its index.
+//! 3. WAL segments are released only after that record is durable.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,20 +31,20 @@ use crate::wal::{self, DiskSpace, SnapshotRecord};
 use crate::workers::apply::ApplyBudget;
 use crate::workers::commit::{Completion, Job};
 
-/// The pause between two looks for room on a full disk.
+/// The interval between attempts to allocate space on a full disk.
 const ROOM_PAUSE: Duration = Duration::from_millis(500);
 
-/// How long an orderly end waits for the last commit.
+/// How long a graceful shutdown waits for the final commit.
 const FINISH_PATIENCE: Duration = Duration::from_secs(5);
 
 pub(super) struct Durability<B> {
     pub(super) store: Store<B>,
     pub(super) lines: WorkerQueues,
-    /// Writes that the log writer has not taken yet.
+    /// Writes that have not been sent to the WAL writer yet.
     pub(super) outgoing: wal::Batch,
-    /// The request that ended a wait.
+    /// The request that woke the driver. It is processed before those in the queue.
     pub(super) first_ask: Option<Request>,
-    /// The newest entry that the engine was allowed to forget.
+    /// The index up to which the in-memory Raft log was trimmed.
     pub(super) trimmed: Index,
     /// The next purge keeps the WAL from this entry on, for a follower that needs it.
     pub(super) retained: Option<Index>,
@@ -63,52 +66,54 @@ struct Space {
     is_lent: bool,
 }
 
-/// What goes to the committer next.
+/// The committer's next job.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Batching {
-    /// Nothing.
+    /// There is nothing to commit.
     Idle,
-    /// The batch being filled, then at the latest.
+    /// Commit the open batch by this deadline.
     Due(Instant),
-    /// A leader's store, once no batch is on its way. What else was applied is part of that store.
+    /// Install the leader's snapshot once no commit is in flight. The snapshot covers any other applied changes.
     Install(LogPosition),
-    /// Nothing, until it has installed that store.
+    /// Send nothing until the snapshot is installed.
     Installing,
 }
 
-/// Who waits until what is applied is durable in the store.
+/// Callers that wait for applied changes to become durable in the store.
 #[derive(Debug, Default)]
 struct Flushes {
-    /// For the batch being filled.
+    /// Waiting for the open batch.
     open: Vec<oneshot::Sender<()>>,
-    /// For the batch that is being committed.
+    /// Waiting for the batch that is being committed.
     sealed: Vec<oneshot::Sender<()>>,
 }
 
-/// Log snapshots.
+/// The state of periodic Raft log snapshots.
 #[derive(Debug)]
 struct Marking {
     state: MarkState,
     /// The position at which the store is durable.
     durable: Applied,
-    /// The index of the last installed snapshot. A second record of it would void the entries in between.
+    /// The index of the last installed snapshot. A second record at this index would invalidate the entries in between.
     installed: Index,
-    /// The cluster's version when it was last looked at.
+    /// The cluster version at the last check.
     cluster_version: Option<Version>,
-    /// One is due once the store is durable here, however few entries there are since the last.
+    /// Forces a snapshot once the store is durable at this index, regardless of the number of entries since the last
+    /// one.
     due_from: Option<Index>,
-    /// A membership and its JSON: it seldom changes from one log snapshot to the next.
+    /// The last membership and its JSON. It rarely changes between snapshots.
     written: Option<(Arc<Membership>, Bytes)>,
 }
 
-/// Where the next log snapshot stands.
+/// The progress of the current log snapshot.
 #[derive(Debug)]
 enum MarkState {
-    /// The newest mark, durable; or the newest that there was no room for.
+    /// None is in progress. Holds the index of the last durable snapshot record, or of the last one that failed on a
+    /// full disk.
     At(Index),
     /// The `.snap` file is being written.
     Saving(SnapshotRecord),
-    /// The record in the log is being written.
+    /// The snapshot record is being written to the WAL.
     Marking,
 }
 
@@ -142,18 +147,18 @@ impl<B: Backend> Durability<B> {
         }
     }
 
-    /// Adds a write of the engine.
+    /// Queues a WAL write that Raft requested.
     pub(super) fn push(&mut self, write: Write) {
         self.outgoing.writes.push(write);
     }
 
-    /// Whether the log writer keeps up, so that new requests may be taken.
+    /// Whether the WAL writer is keeping up, so that new requests may be accepted.
     pub(super) fn takes_proposals(&self) -> bool {
         !self.has_pressing_writes()
     }
 
-    /// Whether something waits for the log writer that is worth waking it. A commit index alone is not: it goes with the next
-    /// write that must be synced, since a crash may lose it anyway.
+    /// Whether the queued writes justify waking the WAL writer. A commit index update alone does not: a crash may lose
+    /// it anyway, so it waits for the next write that needs an fsync.
     fn has_pressing_writes(&self) -> bool {
         let wal::Batch { writes, mark } = &self.outgoing;
         mark.is_some()
@@ -161,7 +166,7 @@ impl<B: Backend> Durability<B> {
             || writes.iter().any(|write| write.sync == Sync::Required)
     }
 
-    /// The disk space left for entries. While the store cannot commit, they are accepted until the overlay is full.
+    /// The disk space left for entries. While the store cannot commit, entries are accepted until the overlay is full.
     pub(super) fn space(&self) -> DiskSpace {
         let is_buffered = self.space.store == DiskSpace::Exhausted && self.has_room_to_apply();
         self.space.wal.max(if is_buffered { DiskSpace::None } else { self.space.store })
@@ -200,24 +205,24 @@ impl<B: Backend> Durability<B> {
         }
     }
 
-    /// Entries that stay in memory for slow members.
+    /// The number of applied entries kept in memory for slow followers.
     pub(super) const fn catch_up_entries(&self) -> u64 {
         self.settings.catch_up_entries
     }
 
-    /// Whether the overlay may grow.
+    /// Whether the overlay has capacity for more changes.
     pub(super) fn has_room_to_apply(&self) -> bool {
         let (operations, bytes) = self.store.pending();
         let OverlayMax { operations: operations_max, bytes: bytes_max } = self.settings.overlay_max;
         operations < operations_max && bytes < bytes_max || mutated!(OverlayUnbounded)
     }
 
-    /// What is applied in one turn.
+    /// The limit on apply work per iteration of the driver loop.
     pub(super) const fn apply_turn(&self) -> ApplyBudget {
         self.settings.apply_turn
     }
 
-    /// Tells `answer` when everything that is applied now is durable in the store.
+    /// Notifies `answer` once everything applied so far is durable in the store.
     pub(super) fn flush(&mut self, answer: oneshot::Sender<()>) {
         match self.store.open_batch() {
             (0, false) => drop(answer.send(())),
@@ -226,7 +231,7 @@ impl<B: Backend> Durability<B> {
         }
     }
 
-    /// Whether what is applied may be read at once. It may.
+    /// Whether applied changes are readable before they are committed. Always true, except in a mutant build.
     pub(super) fn may_read(&self) -> bool {
         !mutated!(ReadsWaitForBatch) || self.due().is_none()
     }
@@ -235,12 +240,12 @@ impl<B: Backend> Durability<B> {
         if let Batching::Due(due) = self.batching { Some(due) } else { None }
     }
 
-    /// Has the store that a leader sent take the place of the present one.
+    /// Schedules the installation of a snapshot from the leader.
     pub(super) const fn install(&mut self, mark: LogPosition) {
         self.batching = Batching::Install(mark);
     }
 
-    /// It did, and is durable at `applied`, which is the log's newest mark.
+    /// The snapshot is installed and durable at `applied`, which is now the WAL's newest snapshot record.
     pub(super) fn on_installed(&mut self, applied: Index) {
         (self.batching, self.trimmed) = (Batching::Idle, applied);
         (self.marking.durable, self.marking.installed) = (self.store.applied(), applied);
@@ -252,14 +257,14 @@ impl<B: Backend> Durability<B> {
         }
     }
 
-    /// When something here is due.
+    /// The next commit deadline or allocation retry.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        // The committer's completion wakes the driver; until then there is nothing to be early for.
+        // While a commit is in flight, its completion wakes the driver, so no timer is needed.
         let (_, committing) = self.store.open_batch();
         [self.due().filter(|_| !committing), self.space.retry_at].into_iter().flatten().min()
     }
 
-    /// Takes a report of the log writer. Returns how many writes became durable.
+    /// Handles a report from the WAL writer. Returns how many writes became durable.
     pub(super) fn on_report(&mut self, report: Option<wal::Report>) -> Result<Option<u32>, Fault> {
         match report {
             Some(wal::Report::Persisted { writes }) => return Ok(Some(writes)),
@@ -275,7 +280,7 @@ impl<B: Backend> Durability<B> {
         Ok(None)
     }
 
-    /// Takes a completion of the committer.
+    /// Handles a completion from the committer.
     pub(super) fn on_completion(&mut self, completion: Option<Completion>) -> Result<(), Fault> {
         match completion {
             Some(Completion::Committed { applied, size }) => {
@@ -309,7 +314,7 @@ impl<B: Backend> Durability<B> {
         Ok(())
     }
 
-    /// Hands on what gathered: writes to the log, a batch to the committer if it is time.
+    /// Sends queued writes to the WAL writer and, if a commit is due, the open batch to the committer.
     pub(super) fn hand_on(&mut self, raft: &Raft, now: Instant) -> Result<(), Fault> {
         if self.has_pressing_writes() {
             match self.lines.log.try_reserve().map(|permit| permit.send(std::mem::take(&mut self.outgoing))) {
@@ -324,7 +329,7 @@ impl<B: Backend> Durability<B> {
                 // An empty batch makes the WAL writer retry. If its queue is full, the next attempt follows soon.
                 let _ = self.lines.log.try_send(wal::Batch::default());
             }
-            // No commit may follow that would start the snapshot.
+            // No further commit may come to trigger the snapshot.
             if self.batching == Batching::Idle {
                 self.consider_mark(self.marking.durable)?;
             }
@@ -377,7 +382,7 @@ impl<B: Backend> Durability<B> {
         last < index && index.distance_from(last) - 1 == self.settings.snapshot_entries
     }
 
-    /// Starts a log snapshot if enough was applied since the last one. The store is durable at `applied`.
+    /// Starts a log snapshot if enough entries were applied since the last one. The store must be durable at `applied`.
     fn consider_mark(&mut self, applied: Applied) -> Result<(), Fault> {
         self.look_at_version();
         let MarkState::At(last) = self.marking.state else { return Ok(()) };
@@ -397,7 +402,8 @@ impl<B: Backend> Durability<B> {
         self.try_job(Job::Snapshot(Snapshot { mark, conf_state, data }))
     }
 
-    /// A cluster that becomes older makes a log snapshot due: members of that version may read the log from there on.
+    /// A downgrade of the cluster version forces a log snapshot, so that the older version can read the WAL from there
+    /// on.
     fn look_at_version(&mut self) {
         let version = self.store.membership().cluster_version();
         if version < self.marking.cluster_version {
@@ -407,12 +413,12 @@ impl<B: Backend> Durability<B> {
         self.marking.cluster_version = version;
     }
 
-    /// The committer's queue has room for one job of each kind, so it is never full.
+    /// The committer's queue has capacity for one job of each kind, so it is never full.
     fn try_job(&mut self, job: Job) -> Result<(), Fault> {
         self.lines.jobs.try_send(job).map_err(|_| self.last_words_of_committer())
     }
 
-    /// Why the log writer is gone: a report that nobody has read yet tells more than its absence.
+    /// Why the WAL writer exited: the fault in an unread report, if there is one.
     fn last_words_of_log_writer(&mut self) -> Fault {
         let mut reports = std::iter::from_fn(|| self.lines.reports.try_recv().ok());
         let failed = reports.find_map(|report| match report {
@@ -422,7 +428,7 @@ impl<B: Backend> Durability<B> {
         failed.unwrap_or(Fault::Gone("the log writer"))
     }
 
-    /// Why the committer is gone.
+    /// Why the committer exited.
     fn last_words_of_committer(&mut self) -> Fault {
         let mut completions = std::iter::from_fn(|| self.lines.completions.try_recv().ok());
         let failed = completions.find_map(|completion| match completion {
@@ -432,16 +438,17 @@ impl<B: Backend> Durability<B> {
         failed.unwrap_or(Fault::Gone("the committer"))
     }
 
-    /// An orderly end: what is applied is committed, so that the next start has little to replay. Its absence loses nothing.
+    /// Commits all applied changes on graceful shutdown, so that the next start has little to replay. Skipping this
+    /// loses no data.
     pub(super) async fn finish(mut self) -> Result<(), Fault> {
-        // A full queue drops no more than a crash would.
+        // If the queue is full, this drops no more than a crash would.
         let _ = self.lines.log.try_send(std::mem::take(&mut self.outgoing));
         if self.space.store == DiskSpace::Exhausted {
             // The next start replays it from the WAL.
             return Ok(());
         }
         if matches!(self.batching, Batching::Install(_) | Batching::Installing) {
-            // What is applied belongs to the store that goes.
+            // The applied changes belong to the store that is being replaced.
             return Ok(());
         }
         let patience = tokio::time::sleep(FINISH_PATIENCE);

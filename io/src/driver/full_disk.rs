@@ -1,4 +1,4 @@
-//! What the driver admits while the disk is full.
+//! Admission control for proposals and peer messages while the disk is full.
 //!
 //! With [`DiskSpace::None`] the member refuses its own clients' requests that add data and runs everything else on its
 //! reserve. With [`DiskSpace::Exhausted`] it accepts no entries at all, but still votes, answers heartbeats and serves
@@ -31,8 +31,8 @@ impl<B: Backend> Driver<B> {
 
     /// Whether there is disk space for a peer's message.
     ///
-    /// A member forwards only proposals that it has space for. So a leader that receives one for which it lacks space
-    /// transfers leadership to the sender, and leadership stays in place when all disks are full.
+    /// A member forwards only proposals that it has space for. So if the leader lacks space for one, it transfers
+    /// leadership to the sender. If all disks are full, leadership does not move.
     pub(super) fn admit_message(&mut self, from: MemberId, message: &Message) -> bool {
         let space = self.durable.space();
         match message {
@@ -43,7 +43,7 @@ impl<B: Backend> Driver<B> {
                 }
                 space != DiskSpace::Exhausted
             }
-            // Empty entries are those of new leaders, which cannot serve linearizable reads until one is committed.
+            // A new leader appends an empty entry, and cannot serve linearizable reads until it is committed.
             Message::Append { entries, .. } => {
                 space != DiskSpace::Exhausted || entries.iter().all(|entry| entry.payload.is_empty())
             }

@@ -6,7 +6,7 @@
 //! | a quarter | entries that are not durable yet | proposals and appends wait for the WAL writer |
 //! | the rest | the WAL writer's buffer, and one batch that is read back | |
 //!
-//! A message is admitted whenever there is any room, so an entry that is larger than the share still gets through.
+//! A message is admitted whenever any budget is left, so an entry that is larger than the share still gets through.
 
 use detcd_core::ids::{Index, MemberId};
 use detcd_core::raft::progress::{ProgressState, SnapshotState};
@@ -21,9 +21,9 @@ use crate::store::backend::Backend;
 use crate::wal::{DiskSpace, WalError};
 use crate::workers::read_entries::{EntryReadQueues, ReadResult};
 
-/// The size at which a batch that is read back ends, unless the share is very small.
+/// The size limit of a batch that is read back from the WAL. It is lower if the share is very small.
 const READ_BYTES_MAX: u64 = 1 << 20;
-/// Entries that wait for the WAL writer, however large the share is. More would only add latency.
+/// The limit on entries that wait for the WAL writer, regardless of the share. More would only add latency.
 const PINNED_BYTES_MAX: u64 = 64 << 20;
 
 pub(super) struct LogMemory {
@@ -31,12 +31,12 @@ pub(super) struct LogMemory {
     share: u64,
     /// Bytes by which the log may grow before the pinned entries are counted again.
     credit: u64,
-    /// Whether there was room at some point since a local proposal filled the log. Without it, a flood of forwarded
-    /// proposals would starve local clients.
+    /// Whether the log has had capacity at some point since a local proposal filled it. Without this flag, a flood of
+    /// forwarded proposals would starve local clients.
     admits_requests: bool,
     reader: EntryReadQueues,
     reading: Option<EntryRange>,
-    /// The follower that was served last; followers take turns.
+    /// The follower that was served last. Followers are served round-robin.
     served: MemberId,
 }
 
@@ -46,21 +46,21 @@ impl LogMemory {
         Self { budget, share, credit: 0, admits_requests: true, reader, reading: None, served: MemberId(0) }
     }
 
-    /// Whether the driver may take another request of a client.
+    /// Whether the driver may accept another client request.
     pub(super) const fn admits_requests(&self) -> bool {
         self.admits_requests
     }
 
     /// Accounts for the growth of the log since it had `resident_before` bytes.
     pub(super) fn on_grown(&mut self, raft: &Raft, resident_before: u64) {
-        // An append that overwrites entries may shrink the log, and still add to what is not durable.
+        // An append that overwrites entries may shrink the log and still add non-durable entries.
         self.credit = match raft.log().resident_bytes().checked_sub(resident_before) {
             Some(grown) => self.credit.saturating_sub(grown),
             None => 0,
         };
     }
 
-    /// Evicts what exceeds the limit, and reports the usage.
+    /// Evicts entries that exceed the limit, and records the memory usage.
     pub(super) fn evict(&self, raft: &mut Raft) {
         if !mutated!(LogBoundedInEntriesOnly) {
             raft.evict(self.share / 2);
@@ -86,7 +86,7 @@ impl LogMemory {
         Some(range)
     }
 
-    /// Waits for the read in progress. `None`: the worker is gone. Never returns if there is no read.
+    /// Waits for the read in progress, or forever if there is none. `None` if the worker has exited.
     pub(super) async fn read_result(&mut self) -> Option<ReadResult> {
         if self.reading.is_none() {
             return std::future::pending().await;
@@ -105,8 +105,8 @@ impl LogMemory {
 }
 
 impl<B: Backend> Driver<B> {
-    /// Whether proposals and appends may be taken from their queues. On a full disk they are taken to be refused, so that
-    /// reads do not wait behind them.
+    /// Whether proposals and appends may be dequeued. On a full disk they are dequeued and rejected, so that reads do
+    /// not wait behind them.
     pub(super) fn log_has_room(&mut self) -> bool {
         let log = &mut self.queues.log;
         if log.credit == 0 {
@@ -125,7 +125,7 @@ impl<B: Backend> Driver<B> {
         self.queues.log.admits_requests = self.log_has_room();
     }
 
-    /// Passes entries that were read back to Raft. If they are gone, followers that need them get a snapshot.
+    /// Passes entries that were read from the WAL to Raft. If the read failed, followers that need them get a snapshot.
     pub(super) fn on_entries_read(&mut self, result: Option<ReadResult>) -> Result<(), Fault> {
         let range = self.queues.log.reading.take().expect("a result follows a request");
         let error = match result.ok_or(Fault::Gone("the WAL reader"))? {

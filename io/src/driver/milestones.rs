@@ -1,4 +1,5 @@
-//! When entries were appended, synced and committed, so that a slow request can be explained. It is noted once a turn, not for each entry.
+//! Records when entries were appended, synced and committed, to explain slow requests. Times are sampled once per
+//! iteration of the driver loop, not per entry.
 
 use std::collections::VecDeque;
 
@@ -8,28 +9,28 @@ use detcd_core::raft::Raft;
 use crate::clock::Instant;
 use crate::handle::ProposalTimes;
 
-/// Steps of one index that are remembered. Later ones count as the last.
+/// The number of samples kept per index. Once it is reached, a new sample replaces the last one.
 const STEPS_MAX: usize = 4_096;
 
-/// Of the entries that are not applied yet.
+/// Timestamps for the entries that are not applied yet.
 #[derive(Debug, Default)]
 pub(super) struct Milestones {
     appended: Steps,
     synced: Steps,
     committed: Steps,
-    /// Whether apply waits for the store, and when it last did.
+    /// Whether apply is blocked on the store, and when it last was.
     is_held_up: bool,
     held_until: Option<Instant>,
 }
 
-/// When an index rose, and how far.
+/// Each value that an index advanced to, and when.
 #[derive(Debug, Default)]
 struct Steps(VecDeque<(Index, Instant)>);
 
 impl Steps {
     fn note(&mut self, index: Index, applied: Index, now: Instant) {
         while self.0.pop_front_if(|(upto, _)| *upto <= applied).is_some() {}
-        // A new leader may cut the log.
+        // A new leader may truncate the log.
         while self.0.pop_back_if(|(upto, _)| index < *upto).is_some() {}
         if self.0.back().map_or(applied, |(upto, _)| *upto) < index {
             self.0.truncate(STEPS_MAX - 1);
@@ -43,7 +44,7 @@ impl Steps {
 }
 
 impl Milestones {
-    /// Before each turn of apply.
+    /// Samples the indexes. Called before each apply step.
     pub(super) fn note(&mut self, raft: &Raft, applied: Index, store_has_room: bool, now: Instant) {
         self.appended.note(raft.last().index, applied, now);
         self.synced.note(raft.persisted(), applied, now);
@@ -53,7 +54,7 @@ impl Milestones {
         }
     }
 
-    /// Of an entry of that turn.
+    /// The timestamps of an entry that the current step applied.
     pub(super) fn times(&self, index: Index, taken: Instant, applied: Instant) -> ProposalTimes {
         let [appended, synced, committed] =
             [&self.appended, &self.synced, &self.committed].map(|steps| steps.reached(index).unwrap_or(taken));

@@ -1,10 +1,11 @@
-//! The driver: one owner of the engine. It gathers what happened, steps, hands the effects on, applies what is committed; and again.
+//! The driver: the single task that owns the Raft state machine.
 //!
-//! It never waits for a file: writes go to the log writer and the committer, and come back as reports. It applies in bounded turns, so that a long apply
-//! delays a heartbeat by no more than one turn. One wake serves everything that is ready.
+//! Its loop collects events, steps Raft, executes the resulting effects, and applies committed entries. Each wakeup
+//! handles everything that is ready. The driver never waits for disk I/O: it sends writes to the WAL writer and the
+//! committer, which report back. Apply runs in bounded steps, so a long apply delays a heartbeat by at most one step.
 //!
-//! The way of a put through here: [`crate::handle`] (queue) → [`detcd_core::raft`] → `Append` → the log writer → `Persisted` → `Apply` → [`crate::workers::apply`] →
-//! the caller's answer.
+//! The path of a put: [`crate::handle`] (queue) → [`detcd_core::raft`] → `Append` → WAL writer → `Persisted` → `Apply`
+//! → [`crate::workers::apply`] → response.
 
 mod durability;
 mod full_disk;
@@ -60,54 +61,52 @@ use crate::workers::commit::{Completion, Job};
 use crate::workers::install_snapshot;
 use crate::workers::read_entries::EntryReadQueues;
 
-/// How a driver behaves.
+/// The driver's configuration.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// This member.
+    /// This member's ID.
     pub member: MemberId,
-    /// The heartbeat interval: the engine's tick.
+    /// The heartbeat interval, which is one Raft tick.
     pub tick: Duration,
-    /// The election timeout.
     pub election: Duration,
-    /// The longest that an applied change waits for its commit.
+    /// The longest time that an applied change waits to be committed to the store.
     pub batch_interval: Duration,
-    /// Changes after which a batch is committed at once.
+    /// The number of changes at which a batch is committed immediately.
     pub batch_operations: usize,
-    /// What may be applied and not yet durable.
+    /// The limit on changes that are applied but not yet durable.
     pub overlay_max: OverlayMax,
-    /// What is applied between two looks at timers and messages.
+    /// The limit on apply work between two polls of timers and messages.
     pub apply_turn: ApplyBudget,
     /// Applied entries between two log snapshots.
     pub snapshot_entries: u64,
-    /// Entries kept in memory behind the applied index for slow members.
+    /// The number of applied entries kept in memory for slow followers.
     pub catch_up_entries: u64,
-    /// The base of the log at start: the newest mark.
+    /// The index of the newest snapshot record at startup, which is the base of the log.
     pub marked: Index,
-    /// The seed of request ids.
+    /// The wall-clock time that seeds request IDs.
     pub wall_millis: u64,
     /// The member's memory budget.
     pub memory: MemoryBudget,
 }
 
-/// The driver's ends of its queues to the log writer and the committer.
+/// The driver's ends of its channels to the WAL writer, the committer and the snapshot workers.
 #[derive(Debug)]
 pub struct WorkerQueues {
-    /// To the log writer.
+    /// To the WAL writer.
     pub log: mpsc::Sender<wal::Batch>,
-    /// From the log writer.
+    /// From the WAL writer.
     pub reports: mpsc::Receiver<wal::Report>,
     /// To the committer.
     pub jobs: mpsc::Sender<Job>,
     /// From the committer.
     pub completions: mpsc::Receiver<Completion>,
-    /// To and from those who carry whole stores.
     pub snapshot_workers: SnapshotQueues,
 }
 
-/// The driver's ends of its queues to those who carry whole stores.
+/// The driver's ends of its channels to the snapshot sender and the installer.
 #[derive(Debug)]
 pub struct SnapshotQueues {
-    /// To the snapshot sender: who needs a copy of the store, and as what.
+    /// To the snapshot sender: the member that needs a snapshot, and its format.
     pub wanted: mpsc::Sender<(MemberId, Format)>,
     /// To the installer.
     pub installs: mpsc::Sender<install_snapshot::Job>,
@@ -115,7 +114,7 @@ pub struct SnapshotQueues {
     pub carried: mpsc::Receiver<SnapshotEvent>,
 }
 
-/// The owner of the engine.
+/// Owns the Raft state machine and executes its effects.
 pub struct Driver<B> {
     raft: Raft,
     effects: Effects,
@@ -131,54 +130,50 @@ pub struct Driver<B> {
     onlooker: Observed,
 }
 
-/// What comes and goes with whole stores and members.
+/// The state of snapshot transfers, elections and this member's removal.
 #[derive(Debug, Default)]
 struct SnapshotTransfers {
-    /// The copy of the store that goes with the next snapshot's message.
+    /// The store copy to send with the next snapshot message.
     shipment: Option<OutgoingSnapshot>,
-    /// Up to when entries are kept for a member that is being sent the store.
+    /// Until this time, entries are retained for a follower that is being sent a snapshot.
     shipping_until: Option<Instant>,
-    /// When it ends because it was removed.
+    /// When this member exits because it was removed from the cluster.
     removed_due: Option<Instant>,
-    /// From when the engine has accepted a leader's store until that is installed.
+    /// Held from when Raft accepts the leader's snapshot until it is installed.
     installing: Option<InstallGuard>,
-    /// The newest term in which this member asked for votes.
+    /// The last term in which this member requested votes.
     campaigned: Term,
     /// The earliest time of the next leadership transfer because of a full disk.
     next_transfer: Option<Instant>,
 }
 
-/// How a driver ended well.
+/// Why the driver exited without a fault.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Ended {
-    /// It was told to.
+    /// Shutdown was requested.
     Stopped,
-    /// The member was removed from its cluster, for good.
+    /// The member was permanently removed from its cluster.
     Removed,
 }
 
-/// Everything the driver runs on.
+/// The driver's dependencies.
 pub struct Parts<B> {
-    /// The engine, restored and not started.
+    /// Restored, but not started yet.
     pub raft: Raft,
-    /// The store that it applies to.
     pub store: Store<B>,
-    /// Its queues.
     pub lines: WorkerQueues,
     /// To and from the worker that reads evicted entries.
     pub entry_reads: EntryReadQueues,
-    /// Its line to other members.
     pub peers: Peers,
-    /// Where delays are drawn.
+    /// Randomizes timer delays.
     pub entropy: Entropy,
-    /// How it behaves.
     pub settings: Settings,
-    /// Told when the member shall end; dropping the other end says the same.
+    /// The shutdown signal. Dropping the sender also requests shutdown.
     pub stop: oneshot::Receiver<()>,
 }
 
 impl<B: Backend> Driver<B> {
-    /// A driver and the services' end of its queue.
+    /// Creates a driver and the handle through which services send it requests.
     #[must_use]
     pub fn new(parts: Parts<B>) -> (Self, DriverHandle) {
         let Parts { raft, store, lines, entry_reads, peers, entropy, settings, stop } = parts;
@@ -209,16 +204,16 @@ impl<B: Backend> Driver<B> {
         (driver, handle)
     }
 
-    /// The same, looked at by `probe`.
+    /// Attaches an observer of the Raft state.
     #[must_use]
     pub fn with_probe(self, probe: Arc<dyn EngineObserver>) -> Self {
         Self { onlooker: Observed::new(probe), ..self }
     }
 
-    /// Runs until it is told to stop, or until the machine fails.
+    /// Runs until shutdown is requested, the member is removed, or a fatal local error occurs.
     ///
     /// # Errors
-    /// The machine failed: nothing more was promised to anybody, and the member must end.
+    /// A fatal local error. Nothing was acknowledged after it, and the member must exit.
     pub async fn run(mut self) -> Result<Ended, Fault> {
         self.durable.store.load_tenants()?;
         self.line.follow(&self.durable.store.membership(), None);
@@ -256,7 +251,7 @@ impl<B: Backend> Driver<B> {
             }
             self.callers.milestones.note(&self.raft, self.applier.applied(), self.durable.has_room_to_apply(), now);
             now = self.apply()?.unwrap_or(now);
-            // A question may just have been answered, and the next one is due.
+            // A ReadIndex request may just have completed, so the next one can be sent.
             self.ask_for_reads();
             self.carry_out(now)?;
             self.durable.hand_on(&self.raft, now)?;
@@ -269,18 +264,18 @@ impl<B: Backend> Driver<B> {
         self.raft.step(input, &mut self.effects);
     }
 
-    /// Lets the engine hear another member.
+    /// Passes a peer's message to Raft.
     fn receive(&mut self, from: MemberId, message: Message) -> Result<Received, Fault> {
         self.onlooker.on_step();
         self.timers.quiet.on_message(&message);
         let resident = self.raft.log().resident_bytes();
-        // A member that lost its log ends, as etcd's does.
+        // A member that has lost its log exits, as in etcd.
         let received = self.raft.receive(from, message, &mut self.effects);
         self.queues.log.on_grown(&self.raft, resident);
         received.map_err(|LogLost { leader }| Fault::LogLost { leader })
     }
 
-    /// Takes in what other members said, up to a bound.
+    /// Processes a bounded number of incoming peer messages.
     fn take_arrivals(&mut self) -> Result<(), Fault> {
         for _ in 0..limits::ARRIVALS_PER_TURN {
             let has_room = self.log_has_room();
@@ -312,7 +307,8 @@ impl<B: Backend> Driver<B> {
         Ok(())
     }
 
-    /// Takes up what is waiting, up to a bound; what is urgent first, and even while the log writer lags.
+    /// Processes a bounded number of queued requests. Urgent ones come first, and are accepted even while the WAL
+    /// writer lags.
     fn take_asks(&mut self, mut urgent: Option<Request>, now: Instant) {
         for _ in 0..limits::URGENT_ASKS_MAX {
             let Some(ask) = urgent.take().or_else(|| self.queues.next_urgent()) else { break };
@@ -331,7 +327,7 @@ impl<B: Backend> Driver<B> {
         }
     }
 
-    /// Asks where the readers that have gathered may read, unless a question is open.
+    /// Sends a ReadIndex request for the batched reads, unless one is already in flight.
     fn ask_for_reads(&mut self) {
         if self.callers.wants_to_ask() {
             let ticket = self.handle.ticket();
@@ -360,7 +356,7 @@ impl<B: Backend> Driver<B> {
         }
     }
 
-    /// Shortens the wait for a leader if there is none. A campaign that is under way gets its time.
+    /// Shortens the election timeout if there is no leader. A campaign in progress keeps its full timeout.
     fn advance_election(&mut self, ticks: u32) {
         if self.raft.leader().is_none() && !matches!(self.raft.role(), Role::Candidate(_)) {
             self.timers.advance(Timer::Election, ticks);
@@ -378,7 +374,7 @@ impl<B: Backend> Driver<B> {
         Some(Progress { own, matched })
     }
 
-    /// Why nothing may be proposed now.
+    /// Rejects proposals while too many committed entries are unapplied.
     fn refusal(&self, unapplied_max: u64) -> Option<ProposeError> {
         let unapplied = self.raft.commit().distance_from(self.applier.applied());
         (unapplied > unapplied_max).then_some(ProposeError::TooManyRequests)
@@ -407,7 +403,7 @@ impl<B: Backend> Driver<B> {
         }
     }
 
-    /// Carries out what the engine asked for, in its order.
+    /// Executes Raft's effects in order, until there are none left.
     fn carry_out(&mut self, now: Instant) -> Result<(), Fault> {
         loop {
             self.queues.log.evict(&mut self.raft);
@@ -479,7 +475,7 @@ impl<B: Backend> Driver<B> {
         Ok(())
     }
 
-    /// Says once why this member wants to lead, so that a hand-over can be told from a leader that was lost.
+    /// Logs the cause of a campaign once per term, to distinguish a leadership transfer from a failover.
     fn tell_campaign(&mut self, term: Term, cause: Cause) {
         if std::mem::replace(&mut self.turnover.campaigned, term) != term {
             let why = match cause {
@@ -490,7 +486,7 @@ impl<B: Backend> Driver<B> {
         }
     }
 
-    /// A leader that is late with its heartbeats will soon not be one.
+    /// Warns about a late heartbeat, which may soon cost this member its leadership.
     fn watch_heartbeat(&mut self, to: MemberId, now: Instant) {
         if let Some(late) = self.timers.late_by(to, now) {
             tracing::warn!(%to, ?late, "leader failed to send out heartbeat on time; took too long, leader is overloaded likely from slow disk");
@@ -498,7 +494,8 @@ impl<B: Backend> Driver<B> {
         }
     }
 
-    /// One turn of apply, then the answers it made, then the reads it released. Tells when it was done, if there was something to apply.
+    /// Runs one apply step, responds to its proposers, and releases the reads that it unblocks. Returns when the step
+    /// finished, or `None` if nothing was applied.
     fn apply(&mut self) -> Result<Option<Instant>, Fault> {
         let mut done = None;
         if !self.applier.is_idle() && self.durable.has_room_to_apply() {
@@ -523,7 +520,7 @@ impl<B: Backend> Driver<B> {
         Ok(done)
     }
 
-    /// Tells the engine and the transport of membership changes that were carried out.
+    /// Notifies Raft and the transport of applied membership changes.
     fn follow_changes(&mut self) {
         if self.harvest.changes.is_empty() {
             return;
@@ -540,12 +537,13 @@ impl<B: Backend> Driver<B> {
         }
     }
 
-    /// When this member ends because it was removed. One that leads makes room for another one first, which takes it an election timeout at most.
+    /// When this member exits because it was removed. A leader first transfers leadership, which takes at most one
+    /// election timeout.
     fn removed_due(&self) -> Option<Instant> {
         self.turnover.removed_due.filter(|_| !self.raft.is_leader())
     }
 
-    /// Lets the engine forget entries far behind, a good many at a time.
+    /// Trims old entries from the in-memory Raft log, in batches.
     fn trim(&mut self, applied: Index) {
         if mutated!(LogNeverTrimmed) {
             return;
@@ -566,10 +564,10 @@ impl<B: Backend> Driver<B> {
     }
 }
 
-/// How long a removed member goes on, so that those who wait for the removal hear of it.
+/// How long a removed member keeps running, so that clients waiting for the removal get their response.
 const REMOVED_PAUSE: Duration = Duration::from_secs(1);
 
-/// With etcd's messages, which scripts wait for.
+/// Uses etcd's log messages, because scripts wait for them.
 fn log_change(change: Change) {
     match change {
         Change::AddVoter(id) => tracing::info!("added-peer-id" = %id, "added-peer-is-learner" = false, "added member"),

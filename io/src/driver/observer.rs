@@ -1,16 +1,15 @@
-//! Who looks at the engine while it runs: those who check it. A member in service has nobody.
+//! A hook that lets tests and the simulator inspect the Raft state. Production members have no observer.
 
 use std::sync::Arc;
 
 use detcd_core::raft::Raft;
 
-/// Looks at the engine after it has stepped, before anything of that leaves the member.
+/// Inspects the Raft state after a step, before any of its effects leave the member.
 pub trait EngineObserver: Send + Sync + 'static {
-    /// The engine has stepped.
     fn look(&self, raft: &Raft);
 }
 
-/// Whoever looks at one driver's engine.
+/// A driver's optional observer.
 #[derive(Default)]
 pub(super) struct Observed {
     probe: Option<Arc<dyn EngineObserver>>,
@@ -22,12 +21,12 @@ impl Observed {
         Self { probe: Some(probe), has_stepped: false }
     }
 
-    /// The engine steps: a look is due.
+    /// Records that Raft has stepped.
     pub(super) const fn on_step(&mut self) {
         self.has_stepped = true;
     }
 
-    /// Lets the probe look, if the engine has stepped since it did.
+    /// Calls the observer if Raft has stepped since the last call.
     pub(super) fn look(&mut self, raft: &Raft) {
         if let Some(probe) = self.probe.as_ref().filter(|_| self.has_stepped) {
             probe.look(raft);

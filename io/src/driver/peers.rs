@@ -1,7 +1,8 @@
-//! The driver's line to other members: what is said goes to the transport, what arrives comes from its queue, and both follow the membership.
+//! Connects the driver to the peer transport and keeps the set of peers in sync with the membership.
 //!
-//! With one exception: a leader that was removed is heard as long as the engine follows it. It learns of its own removal by the log, like everybody, maybe later than others, and it has to bring
-//! a transferee up to date and to tell it so. Whoever cut it off at once would wait for an election timeout instead.
+//! As an exception, a removed leader stays connected for as long as Raft follows it. It learns of its removal from the
+//! log, possibly later than the others, and must then catch up a transferee and tell it to campaign. Disconnecting it
+//! immediately would cost an election timeout.
 
 use std::sync::Arc;
 
@@ -12,20 +13,18 @@ use detcd_core::raft::Message;
 use super::transfer::Held;
 use crate::peer::{Directory, InboxReceiver, NoPeers, Peer, Transport, inbox};
 
-/// Both ends of the line.
+/// The outgoing and incoming sides of the peer transport.
 pub struct Peers {
-    /// What carries messages away.
     pub transport: Arc<dyn Transport>,
-    /// What others said.
     pub arrivals: InboxReceiver,
-    /// Whom the transport lets speak.
+    /// The members from which the transport accepts messages.
     pub directory: Directory,
-    /// Whom a member talks to that does not know its cluster yet.
+    /// The peers to contact while the member does not know its cluster's membership yet.
     pub first: Vec<Peer>,
 }
 
 impl Peers {
-    /// The line of one who has nobody to talk to.
+    /// A transport without any peers.
     #[must_use]
     pub fn alone(cluster: u64, member: MemberId) -> Self {
         let (_, arrivals) = inbox();
@@ -33,12 +32,12 @@ impl Peers {
     }
 }
 
-/// The line of a driver at work.
+/// The peer state of a running driver.
 pub(super) struct Line {
     peers: Peers,
-    /// Whom it talks to.
+    /// The peers that the transport is currently configured with.
     present: Vec<Peer>,
-    /// The leader that was removed and is heard all the same.
+    /// A removed leader whose messages are still accepted.
     leaving: Option<MemberId>,
     pub(super) held: Held,
 }
@@ -60,7 +59,7 @@ impl Line {
         self.peers.transport.send(to, message);
     }
 
-    /// Talks to these members from now on, and to nobody else but the `leader` of this moment.
+    /// Sets the peers to the given membership, plus the current `leader` if it was removed.
     pub(super) fn follow(&mut self, membership: &Membership, leader: Option<MemberId>) {
         let Peers { transport, directory, first, .. } = &self.peers;
         if membership.iter().len() == 0 {
@@ -81,7 +80,7 @@ impl Line {
         self.leaving = leaver;
     }
 
-    /// Whether a removed leader is to be heard no more, since this member follows another one, or nobody.
+    /// Whether the removed leader should be disconnected, because this member now has another leader or none.
     pub(super) fn has_left(&self, leader: Option<MemberId>) -> bool {
         self.leaving.is_some_and(|leaving| leader != Some(leaving))
     }
@@ -100,7 +99,7 @@ mod tests {
     use crate::memory::MemoryBudget;
     use crate::peer::PeerStatus;
 
-    /// Whom it was told to talk to last.
+    /// Records the IDs from the last call of `set_peers`.
     #[derive(Default)]
     struct Told(Mutex<Vec<u64>>);
 

@@ -1,6 +1,7 @@
-//! Who waits for what: proposals by their ticket, reads by the index they need.
+//! Tracks pending requests: proposals by ticket, and linearizable reads by the index that they need.
 //!
-//! Reply channels live here, in the shell, never in the engine. A caller that went away is noticed only when its answer comes.
+//! Response channels live here, never in the core. A cancelled request is normally noticed only when its response is
+//! sent.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -13,27 +14,26 @@ use crate::clock::Instant;
 use crate::handle::{Applied, ProposeError, ReadTimes};
 use crate::limits::{READ_QUESTIONS_MAX, READS_GATHERED_MAX};
 
-/// How long a question to the leader may stay without an answer, as in etcd.
+/// How long a ReadIndex request may go unanswered before it is retried, as in etcd.
 const READ_PATIENCE: Duration = Duration::from_millis(500);
 
 type Answer<T> = oneshot::Sender<Result<T, ProposeError>>;
-/// The way back, and when the driver took the request.
+/// The response channel, and when the driver dequeued the request.
 type ProposalCaller = (Answer<Applied>, Instant);
 type ReadCaller = (Answer<ReadTimes>, Instant);
 
-/// Everyone who waits.
 #[derive(Debug, Default)]
 pub(super) struct PendingRequests {
     proposals: BTreeMap<Ticket, ProposalCaller>,
-    /// Reads that wait until a question may be asked for them.
+    /// Reads that wait for the next ReadIndex request.
     gathered: Vec<ReadCaller>,
     asked: BTreeMap<Ticket, Asked>,
-    /// With the time of their confirmation.
+    /// Reads that wait for their read index to be applied, with the time at which the leader confirmed it.
     ready: VecDeque<(Index, Instant, Vec<ReadCaller>)>,
     pub(super) milestones: Milestones,
 }
 
-/// Reads that share one question, and when it is asked once more.
+/// The reads that share one ReadIndex request, and its retry deadline.
 #[derive(Debug)]
 struct Asked {
     due: Instant,
@@ -41,7 +41,7 @@ struct Asked {
 }
 
 impl PendingRequests {
-    /// How many proposals wait.
+    /// The number of pending proposals.
     pub(super) fn proposals(&self) -> usize {
         self.proposals.len()
     }
@@ -50,7 +50,7 @@ impl PendingRequests {
         self.proposals.insert(ticket, (caller, now));
     }
 
-    /// A read waits for the next question.
+    /// Adds a read to the batch for the next ReadIndex request.
     pub(super) fn add_read(&mut self, caller: Answer<ReadTimes>, now: Instant) {
         if self.gathered.len() < READS_GATHERED_MAX {
             self.gathered.push((caller, now));
@@ -59,24 +59,25 @@ impl PendingRequests {
         }
     }
 
-    /// Whether a question is to be asked. While one is open, reads gather for the next: under load a question serves many.
+    /// Whether to send a ReadIndex request. While one is in flight, reads are batched for the next, so under load one
+    /// request serves many reads.
     pub(super) fn wants_to_ask(&self) -> bool {
         !self.gathered.is_empty() && self.asked.len() < READ_QUESTIONS_MAX
     }
 
-    /// The reads that gathered share the question of `ticket`.
+    /// Assigns the batched reads to the ReadIndex request `ticket`.
     pub(super) fn ask(&mut self, ticket: Ticket, now: Instant) {
         let callers = std::mem::take(&mut self.gathered);
         self.asked.insert(ticket, Asked { due: now + READ_PATIENCE, callers });
     }
 
-    /// When the oldest question is to be asked once more.
+    /// When the oldest ReadIndex request times out.
     pub(super) fn reads_due(&self) -> Option<Instant> {
         self.asked.values().map(|asked| asked.due).min()
     }
 
-    /// Takes back questions that were not answered in time: what was asked of a leader, or its answer, may be lost. Their readers, but for those that gave up, wait for the next
-    /// question, which gets a new ticket.
+    /// Abandons ReadIndex requests that timed out, since the request or its response may have been lost. Their reads,
+    /// unless cancelled, join the next request, which gets a new ticket.
     pub(super) fn give_up_overdue(&mut self, now: Instant) {
         if self.asked.is_empty() {
             return;
@@ -85,16 +86,16 @@ impl PendingRequests {
         self.gathered.extend(overdue.flat_map(|(_, asked)| asked.callers).filter(|(caller, _)| !caller.is_closed()));
     }
 
-    /// The proposal of `ticket` was applied. A ticket of another member's client is nobody's here.
+    /// Responds to the applied proposal `ticket`. Tickets of other members are ignored.
     pub(super) fn answer(&mut self, ticket: Ticket, mut answer: Applied, now: Instant) {
         if let Some((caller, taken)) = self.proposals.remove(&ticket) {
             answer.times = Some(self.milestones.times(answer.index, taken, now));
-            // A caller that stopped waiting needs no answer.
+            // The request may have been cancelled.
             let _ = caller.send(Ok(answer));
         }
     }
 
-    /// The engine refused `ticket`, be it a proposal or a read.
+    /// Fails the proposal or ReadIndex request `ticket`, which Raft rejected.
     pub(super) fn refuse(&mut self, ticket: Ticket, why: ProposeError) {
         if let Some((caller, _)) = self.proposals.remove(&ticket) {
             let _ = caller.send(Err(why));
@@ -104,14 +105,14 @@ impl PendingRequests {
         }
     }
 
-    /// The reads of `ticket` may look once `index` is applied. Answers whether the question was still open.
+    /// The reads of `ticket` may proceed once `index` is applied. Returns whether the request was still in flight.
     pub(super) fn read_at(&mut self, ticket: Ticket, index: Index, now: Instant) -> bool {
         let Some(Asked { callers, .. }) = self.asked.remove(&ticket) else { return false };
         self.ready.push_back((index, now, callers));
         true
     }
 
-    /// Everything up to `applied` may be read now.
+    /// Releases the reads whose read index is at most `applied`.
     pub(super) fn release(&mut self, applied: Index) {
         self.ready.retain_mut(|(index, confirmed, callers)| {
             let may_read = *index <= applied;
@@ -124,7 +125,7 @@ impl PendingRequests {
         });
     }
 
-    /// Forgets proposals whose caller gave up, so that their number stays bounded by those that wait.
+    /// Drops cancelled proposals, so that the map is bounded by the number of waiting callers.
     pub(super) fn sweep(&mut self) {
         self.proposals.retain(|_, (caller, _)| !caller.is_closed());
     }

@@ -1,7 +1,8 @@
-//! The leader of a quiet cluster sends its heartbeats less often: they are all that such a cluster does.
+//! Reduces the heartbeat rate in an idle cluster, where heartbeats are the only work.
 //!
-//! It is *quiet* when for an election timeout nothing was said or heard but heartbeats without a read, and their answers, and no answer was missing. So a member that is away or behind is looked
-//! for as often as ever. To the engine a timer runs out late, which it may at any time.
+//! A cluster is *idle* if, for one election timeout, the only messages were heartbeats without a read context and their
+//! responses, and no response was missing. A member that is down or lagging is therefore probed at the normal rate.
+//! Raft sees only a late timer, which it must tolerate anyway.
 
 use std::time::Duration;
 
@@ -9,16 +10,17 @@ use detcd_core::raft::Message;
 
 use crate::clock::Instant;
 
-/// So many heartbeats remain in an election timeout: the fewest that etcd lets anybody configure.
+/// The minimum number of heartbeats per election timeout, which is the lowest ratio that etcd allows.
 const HEARTBEATS_LEAST: u32 = 5;
 
-/// Whether nothing goes on but heartbeats.
+/// Detects that heartbeats are the only traffic.
 #[derive(Debug)]
 pub(super) struct Quiet {
     election: Duration,
-    /// The round of heartbeats after which nothing else happened; none if something did after the last one.
+    /// The time of the heartbeat round since which there was no other traffic. `None` if there was some after the last
+    /// round.
     since: Option<Instant>,
-    /// Of the last round.
+    /// Heartbeats of the last round that have no response yet.
     unanswered: usize,
 }
 
@@ -27,7 +29,7 @@ impl Quiet {
         Self { election, since: None, unanswered: 0 }
     }
 
-    /// Something was sent, or received.
+    /// Records a sent or received message.
     pub(super) fn on_message(&mut self, message: &Message) {
         match message {
             Message::Heartbeat { context, .. } if context.is_empty() => self.unanswered += 1,
@@ -38,7 +40,8 @@ impl Quiet {
         }
     }
 
-    /// A round of heartbeats begins. Answers the time until the next one, which is `usual` unless it is quiet. It is never more than twice that: other members may have a shorter election timeout.
+    /// Starts a heartbeat round and returns the delay until the next one: `usual`, unless the cluster is idle. The
+    /// delay is at most twice that, because other members may have a shorter election timeout.
     pub(super) fn on_round(&mut self, usual: Duration, now: Instant) -> Duration {
         if std::mem::take(&mut self.unanswered) != 0 {
             self.since = None;
@@ -57,7 +60,8 @@ mod tests {
 
     const TICK: Duration = Duration::from_millis(100);
 
-    /// The ticks after each of twelve rounds of two heartbeats with this context, of which so many are answered.
+    /// Runs twelve rounds of two heartbeats with this context, `answers` of which get a response. Returns the delay
+    /// after each round, in ticks.
     fn ticks(quiet: &mut Quiet, now: &mut Instant, context: &'static [u8], answers: usize) -> String {
         let (term, context) = (Term(1), Bytes::from_static(context));
         let round = |_| {

@@ -1,5 +1,5 @@
-//! Stores on their way between members, seen from the driver: copies go out with the message that the engine makes for them, and what a leader sent is made ready
-//! before the engine hears of it.
+//! The driver's side of snapshot transfers. An outgoing store copy is sent with the message that Raft creates for it.
+//! An incoming snapshot is staged before Raft sees its message.
 
 use std::time::Duration;
 
@@ -18,21 +18,21 @@ use crate::snapshots::{InstallGuard, ReceivedSnapshot, StagedStore};
 use crate::store::backend::Backend;
 use crate::workers::install_snapshot::Job;
 
-/// How long entries are kept for a member after it was sent the store (etcd's own time).
+/// How long entries are retained for a follower after it was sent a snapshot, as in etcd.
 const SHIPPED_PATIENCE: Duration = Duration::from_secs(30);
-/// What the sender of a second store is told.
+/// The rejection of a snapshot that arrives while another is being installed.
 const BUSY: &str = "another snapshot is being installed";
 
 impl<B: Backend> Driver<B> {
-    /// Has a copy made for a member. Answers what the engine is told if that cannot be.
+    /// Requests a store copy for a follower. If the queue is full, returns the failure to report to Raft.
     pub(super) fn ask_for_copy(&self, to: MemberId) -> Option<Input> {
         let format = self.line.transport().snapshot_format(to);
         let asked = self.durable.lines.snapshot_workers.wanted.try_send((to, format));
         asked.is_err().then_some(Input::SnapshotMade { to, snapshot: None })
     }
 
-    /// Whether a member needs what comes after a store that it is being sent, or was sent a moment ago: without those entries it
-    /// would need the next store, and under load so for ever. etcd keeps its log as well, and for as long afterwards.
+    /// Whether a follower is being sent a snapshot, or was recently, and so needs the entries after it. Without them it
+    /// would need another snapshot, and under load it would never catch up. etcd retains its log for the same time.
     pub(super) fn is_shipping(&mut self) -> bool {
         let now = Instant::now();
         let Role::Leader(leader) = self.raft.role() else { return false };
@@ -42,7 +42,7 @@ impl<B: Backend> Driver<B> {
         self.turnover.shipping_until.is_some_and(|until| now < until)
     }
 
-    /// A copy is ready, or is none. The engine answers with the message that goes with it, or does not want it any more.
+    /// Reports a finished or failed copy to Raft, which emits the snapshot message if it still needs one.
     pub(super) fn on_shipment(&mut self, shipment: OutgoingSnapshot) -> Result<(), Fault> {
         let to = shipment.to;
         let snapshot = shipment.copied.as_ref().map(|copied| copied.snapshot().clone());
@@ -53,7 +53,7 @@ impl<B: Backend> Driver<B> {
         Ok(())
     }
 
-    /// Sends a snapshot with its copy. Answers what the engine is told if there is none.
+    /// Sends a snapshot message with its store copy. If there is no copy, returns the failure to report to Raft.
     pub(super) fn ship(&mut self, to: MemberId, message: Message) -> Option<Input> {
         match self.turnover.shipment.take() {
             Some(OutgoingSnapshot { to: of, copied: Some(copied) }) if of == to => {
@@ -64,7 +64,7 @@ impl<B: Backend> Driver<B> {
         }
     }
 
-    /// A leader sent its store: it is made ready, unless this member has as much already.
+    /// Stages a snapshot from the leader, unless this member's commit index already covers it.
     pub(super) fn on_snapshot_received(
         &mut self,
         from: MemberId,
@@ -106,25 +106,25 @@ impl<B: Backend> Driver<B> {
 
     fn throw_away(&self, store: SentStore) {
         if let SentStore::File(path) = store {
-            // The next start would remove it, too.
+            // If this fails, the next start removes the file.
             let _ = self.durable.lines.snapshot_workers.installs.try_send(Job::Drop(path));
         }
     }
 
-    /// A store that a leader sent is ready: the engine decides whether it counts.
+    /// Passes a staged snapshot's message to Raft, which decides whether to install it.
     pub(super) fn on_staged(&mut self, staged: StagedStore) -> Result<(), Fault> {
         let ReceivedSnapshot { from, message, snapshot, answer, under_way, .. } = staged.received;
         if self.receive(from, message)? == Received::SnapshotAccepted {
             self.turnover.installing = Some(under_way);
         } else {
-            // The next start would remove it, too.
+            // If this fails, the next start removes the file.
             let _ = self.durable.lines.snapshot_workers.installs.try_send(Job::Forget(snapshot.mark));
         }
         let _ = answer.send(Ok(()));
         Ok(())
     }
 
-    /// The store is the leader's: everything that follows it catches up, and the engine goes on behind it.
+    /// Updates everything that derives from the store after a snapshot is installed, and resumes Raft from its index.
     pub(super) fn on_installed(&mut self) -> Result<(), Fault> {
         let store = self.durable.store.clone();
         let applied = store.applied();

@@ -1,4 +1,4 @@
-//! The engine's timers against the real clock: a closed set, so a small array-like map and a linear look for the nearest.
+//! Maps Raft's timers to clock deadlines. There are only a few, so the nearest is found by a linear scan.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,23 +10,23 @@ use super::quiet::Quiet;
 use crate::clock::{Alarm, Instant};
 use crate::entropy::Entropy;
 
-/// Armed timers. Arming one again replaces it.
+/// The armed timers. Rearming a timer replaces its deadline.
 #[derive(Debug)]
 pub(super) struct Timers {
     armed: BTreeMap<Timer, Instant>,
     tick: Duration,
     entropy: Entropy,
-    /// When each member was sent the last heartbeat, and the interval that was to follow.
+    /// For each follower, when its last heartbeat was sent and the interval that was scheduled to follow.
     heartbeats: BTreeMap<MemberId, (Instant, Duration)>,
-    /// Between the last round of heartbeats and the next.
+    /// The interval between the last heartbeat round and the next.
     interval: Duration,
     pub(super) quiet: Quiet,
-    /// What wakes the driver when the next of anything is due.
+    /// Wakes the driver at its earliest deadline.
     pub(super) alarm: Alarm,
 }
 
 impl Timers {
-    /// Timers whose delays count in `tick`s.
+    /// Creates timers whose delays are measured in `tick`s.
     pub(super) fn new(tick: Duration, election: Duration, entropy: Entropy) -> Self {
         let quiet = Quiet::new(election);
         Self {
@@ -40,7 +40,8 @@ impl Timers {
         }
     }
 
-    /// Draws a delay from `within` and arms `timer` with it. The draw is in milliseconds, finer than ticks: fewer split votes.
+    /// Arms `timer` with a random delay from `within`. The delay has millisecond granularity, finer than a tick, to
+    /// reduce split votes.
     pub(super) fn arm(&mut self, timer: Timer, within: Delay, now: Instant) {
         let tick = u64::try_from(self.tick.as_millis()).unwrap_or(u64::MAX);
         let min = u64::from(within.min.0).saturating_mul(tick);
@@ -53,31 +54,31 @@ impl Timers {
         self.armed.insert(timer, now + delay);
     }
 
-    /// Lets a timer run out earlier by so many ticks, if it is armed.
+    /// Moves an armed timer's deadline `ticks` earlier.
     pub(super) fn advance(&mut self, timer: Timer, ticks: u32) {
         if let Some(at) = self.armed.get_mut(&timer) {
-            // A clock that began later than that has no such moment: it is past.
+            // If the result precedes the clock's epoch, the timer is due now.
             *at = at.checked_sub(self.tick.saturating_mul(ticks)).unwrap_or_else(Instant::now);
         }
     }
 
-    /// A heartbeat leaves for a member. Answers by how much it is late beyond the tick that it may be.
+    /// Records a heartbeat to a follower. Returns how late it is, beyond a tolerance of one tick.
     pub(super) fn late_by(&mut self, to: MemberId, now: Instant) -> Option<Duration> {
         let (before, interval) = self.heartbeats.insert(to, (now, self.interval))?;
         (now - before).checked_sub(interval + self.tick).filter(|late| !late.is_zero())
     }
 
-    /// Another one leads, or this one anew: the next heartbeats follow no earlier ones.
+    /// Clears the heartbeat history after a leader change, so that the first heartbeats do not count as late.
     pub(super) fn forget_heartbeats(&mut self) {
         self.heartbeats.clear();
     }
 
-    /// When the next timer runs out.
+    /// The earliest deadline.
     pub(super) fn nearest(&self) -> Option<Instant> {
         self.armed.values().min().copied()
     }
 
-    /// Takes one timer that has run out, in the order of the timers, not of their deadlines.
+    /// Removes and returns one expired timer. Timers are checked in their own order, not by deadline.
     pub(super) fn expire(&mut self, now: Instant) -> Option<Timer> {
         let timer = *self.armed.iter().find(|(_, at)| **at <= now)?.0;
         self.armed.remove(&timer);

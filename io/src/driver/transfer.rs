@@ -13,7 +13,7 @@ use crate::memory::{Consumer, MemoryBudget};
 use crate::mutants::mutated;
 use crate::store::backend::Backend;
 
-/// The queue, and the point from which its times are measured.
+/// The held proposals, and the epoch from which their times are measured.
 #[derive(Debug)]
 pub(super) struct Held {
     proposals: HeldProposals,
@@ -22,7 +22,7 @@ pub(super) struct Held {
 
 impl Held {
     pub(super) fn new(memory: &MemoryBudget, election_timeout: Duration) -> Self {
-        // A transfer and its election take an election timeout each at most. A request's timeout is longer.
+        // A transfer and its election each take at most one election timeout. The request timeout is longer.
         let proposals = HeldProposals::new(memory.limit(Consumer::Peers) / 2, 2 * election_timeout);
         Self { proposals, epoch: Instant::now() }
     }
@@ -33,7 +33,7 @@ impl<B: Backend> Driver<B> {
     pub(super) fn on_message(&mut self, from: MemberId, message: Message) -> Result<(), Fault> {
         let is_admitted = self.admit_message(from, &message);
         let held = &mut self.line.held;
-        // Asked for every message, because this one may end the transfer.
+        // Checked for every message, because this one may end the transfer.
         let is_holding = held.proposals.is_holding(Leadership::of(&self.raft));
         match message {
             Message::Propose { proposals } if is_holding => {
@@ -60,7 +60,7 @@ impl<B: Backend> Driver<B> {
             if leader == self.raft.id() {
                 self.on_message(from, message)?;
             } else {
-                // Not through Raft, which would drop what came from the new leader itself.
+                // Bypasses Raft, which would drop a proposal that came from the new leader itself.
                 self.line.send(leader, message);
             }
         }

@@ -1,10 +1,11 @@
-//! When the engine forgets entries, and how many: enough to be worth a step, and not so many that requests wait while they are freed.
+//! Decides when to trim the in-memory Raft log, and by how much: enough entries to be worth a Raft step, but not so
+//! many that freeing them delays requests.
 
 use detcd_core::ids::Index;
 
 use crate::limits;
 
-/// Up to where entries are forgotten next, if it is time, so that `kept` of them stay behind `applied`.
+/// The next index to trim to, if a trim is due. At least `kept` entries remain behind `applied`.
 pub(super) fn next(trimmed: Index, applied: Index, kept: u64) -> Option<Index> {
     let upto = Index(applied.0.saturating_sub(kept));
     let is_due = trimmed.plus(kept.clamp(1, limits::TRIM_ENTRIES_MOST)) <= upto;

@@ -1,4 +1,4 @@
-//! What the driver waits for.
+//! Waits for the driver's next event.
 
 use tokio::sync::{mpsc, oneshot};
 
@@ -12,11 +12,12 @@ use crate::wal;
 use crate::workers::commit::Completion;
 use crate::workers::read_entries::ReadResult;
 
-/// While so many proposals wait, more are likely on their way. The runtime would run the driver right after each connection; it lets them all go first, so that their requests share a message
-/// to each member, and a sync. A lone client would pay for that with the wake of a second worker.
+/// With this many proposals pending, more are likely to follow. The runtime would otherwise run the driver right after
+/// each connection task. Yielding lets all connections run first, so that their requests share one message per follower
+/// and one fsync. A single client would only pay for it, by waking a second worker thread.
 const BUSY_PROPOSALS: usize = 2;
 
-/// Who asks, and who ends it.
+/// The request queues and the shutdown signal.
 pub(super) struct Queues {
     asks: mpsc::Receiver<Request>,
     urgent: mpsc::Receiver<Request>,
@@ -25,7 +26,7 @@ pub(super) struct Queues {
     pub(super) log: LogMemory,
 }
 
-/// What a wait ended with.
+/// The event that woke the driver.
 pub(super) enum Wake {
     Asks(Request),
     Arrived(Incoming),
@@ -49,22 +50,22 @@ impl Queues {
         Self { asks, urgent, stop, log }
     }
 
-    /// The next request that is there already, unless the Raft log is full.
+    /// The next queued request, unless the Raft log is full.
     pub(super) fn next_ask(&mut self) -> Option<Request> {
         self.log.admits_requests().then(|| self.asks.try_recv().ok())?
     }
 
-    /// The next one that does not wait for others.
+    /// The next queued urgent request.
     pub(super) fn next_urgent(&mut self) -> Option<Request> {
         self.urgent.try_recv().ok()
     }
 }
 
 impl<B: Backend> Driver<B> {
-    /// Waits for something to happen; does not wait while there is something to apply.
+    /// Waits for the next event. Only yields if there are entries to apply.
     pub(super) async fn wait(&mut self) -> Wake {
         if !self.applier.is_idle() && self.durable.has_room_to_apply() {
-            // Others, the log's report among them, get their turn between two turns of apply.
+            // Lets other tasks, such as the WAL writer, run between two apply steps.
             tokio::task::yield_now().await;
             return Wake::Time;
         }
@@ -75,7 +76,7 @@ impl<B: Backend> Driver<B> {
         let (lines, arrivals) = (&mut self.durable.lines, self.line.arrivals());
         arrivals.admit_entries(has_room);
         let admits_requests = log.admits_requests();
-        // In the order of their importance.
+        // In order of priority.
         let wake = tokio::select! {
             biased;
             report = lines.reports.recv() => Wake::Report(report),
@@ -96,9 +97,9 @@ impl<B: Backend> Driver<B> {
     }
 }
 
-/// Waits for room in the log writer's queue and sends what gathered.
+/// Waits for capacity in the WAL writer's queue and sends the pending writes.
 async fn send(log: &mpsc::Sender<wal::Batch>, outgoing: &mut wal::Batch) {
-    // A closed queue shows as a missing report next.
+    // A closed queue is detected by the next receive of a report.
     if let Ok(permit) = log.reserve().await {
         permit.send(std::mem::take(outgoing));
     }

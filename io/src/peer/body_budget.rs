@@ -1,8 +1,9 @@
-//! Admission for the bodies that anyone who reaches the peer port can send: posted messages and snapshot headers.
+//! Admission control for the request bodies that any client of the peer port can send: pipelined messages and snapshot
+//! headers.
 //!
-//! They use whatever is free of the peers' share. One body at a time may exceed it, up to the frame limit, so that a
-//! large message still gets through. Small bodies, such as heartbeats, are always admitted; the connection limit bounds
-//! them.
+//! They use the free part of the peers' memory share. One body at a time may exceed the share, up to the frame limit,
+//! so that a large message still gets through. Small bodies, such as heartbeats, are always admitted; the connection
+//! limit bounds them.
 
 use std::sync::Arc;
 
@@ -13,7 +14,7 @@ use crate::memory::{Charge, Consumer, MemoryBudget, Priority};
 /// A body of at most this size is never refused.
 const SMALL_BODY_BYTES: usize = 4 << 10;
 
-/// Admits bodies.
+/// Admits request bodies against the memory budget.
 #[derive(Debug)]
 pub struct BodyBudget {
     memory: MemoryBudget,
@@ -29,13 +30,13 @@ pub struct BodyCharge<'a> {
 }
 
 impl BodyBudget {
-    /// Admission against the peers' share of `memory`.
+    /// Creates a budget that charges the peers' share of `memory`.
     #[must_use]
     pub fn new(memory: MemoryBudget) -> Self {
         Self { memory, overdraft: Arc::new(Semaphore::new(1)) }
     }
 
-    /// The charge of a body that is still empty.
+    /// Returns a zero charge for a new body.
     #[must_use]
     pub fn open(&self) -> BodyCharge<'_> {
         BodyCharge { budget: self, charge: self.memory.open(Consumer::Peers), overdraft: None }

@@ -1,9 +1,11 @@
-//! The engine's messages as etcd's protobuf bytes, and back.
+//! Converts between Raft messages and etcd's protobuf encoding.
 //!
-//! What is written is written as etcd 3.7 writes it: the fields of a kind always, zero or not, and no others. Readers take an absent field as zero, and older members write zeros everywhere.
+//! Encoding matches etcd 3.7: the fields of a message type are always written, even if zero, and no others. Decoders
+//! treat an absent field as zero, and older members write zeros for all fields.
 //!
-//! What is read is something a member could have said, or an error: no term that nobody can follow, no entries with a gap, nothing that decodes into much more than its bytes. The kinds that etcd's
-//! library uses inside one process are dropped when they come from outside, as etcd does.
+//! Decoding accepts only messages that a correct member could have sent. It rejects impossible terms, non-contiguous
+//! entries, and input that would expand to much more than its encoded size. As in etcd, process-local message types are
+//! dropped when they arrive from the network.
 
 use std::collections::BTreeSet;
 
@@ -17,108 +19,104 @@ use prost::Message as _;
 
 use super::{fast_decode, limits, size_check};
 
-/// A message with both of its ends.
+/// A message with its sender and recipient.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Envelope {
-    /// Who said it, or began it: a read that is passed on keeps its first sender.
+    /// The originator. A forwarded ReadIndex request keeps its original sender.
     pub from: MemberId,
-    /// Who is meant.
     pub to: MemberId,
-    /// What was said.
     pub message: Message,
 }
 
-/// What bytes from another member came to.
+/// The result of decoding a peer's message.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Received {
-    /// Something for the engine.
+    /// A message for Raft.
     Message(Envelope),
-    /// The connection lives; nothing is said.
+    /// A connection keepalive, which Raft never sees.
     LinkHeartbeat,
-    /// Something that no member acts on.
+    /// A well-formed message that is ignored.
     Dropped(Dropped),
 }
 
-/// Why a message is dropped although it can be read.
+/// Why a well-formed message is dropped.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum Dropped {
-    /// A kind that never leaves a process.
+    /// A process-local message type.
     #[error("a message of a local kind, {0}")]
     Local(i32),
-    /// A kind of a later version.
+    /// A message type that this version does not know.
     #[error("a message of an unknown kind, {0}")]
     UnknownKind(i32),
-    /// A snapshot that comes without the store that it speaks of.
+    /// A snapshot message that arrived without the store that it describes.
     #[error("a snapshot without its store")]
     SnapshotAlone,
-    /// It does not say who sent it.
+    /// The sender's ID is missing.
     #[error("a message of nobody, of kind {0}")]
     OfNobody(i32),
-    /// It is for another member.
+    /// It is addressed to another member.
     #[error("a message for member {0}")]
     ForAnother(MemberId),
-    /// It came over the connection of one member and claims to be another's.
+    /// Its sender is not the member at the other end of the connection.
     #[error("a message of member {0} over the connection of another")]
     OfAnother(MemberId),
 }
 
-/// Why bytes are no message that a member could have sent.
+/// Why input is not a message that a correct member could have sent.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum Malformed {
-    /// Not the protobuf message at all.
+    /// The protobuf encoding is invalid.
     #[error("no message: {0}")]
     Protobuf(String),
-    /// Longer than anything that is sent.
+    /// A size limit is exceeded.
     #[error("{what} of {found} where {most} are the most")]
     TooLarge {
-        /// What is too large.
         what: &'static str,
-        /// What was announced or found.
+        /// The declared or actual size.
         found: u64,
-        /// What is taken.
         most: u64,
     },
     /// A field that no member sets.
     #[error("a message with field {0}, which is never sent")]
     Field(u64),
-    /// A term that no cluster came to, or none where there must be one.
+    /// The term is impossibly large, missing where it is required, or set where it is not allowed.
     #[error("term {0} in a message of kind {1}")]
     Term(u64, i32),
-    /// A place that no log came to.
+    /// The log index is impossibly large.
     #[error("index {0}")]
     Index(u64),
-    /// Entries that no leader wrote.
+    /// The entries are not contiguous.
     #[error("entries that no leader wrote: {0}")]
     Entries(NotContiguous),
-    /// An entry's term is beyond the message's.
+    /// An entry's term is greater than the message's.
     #[error("entries of a later term than the message's")]
     EntryTerm,
-    /// An entry that nobody proposes.
+    /// An entry has an unknown type, or an empty payload where one is required.
     #[error("an entry of kind {0} with {1} bytes")]
     Entry(i32, usize),
-    /// A snapshot of nothing, or of no configuration that the log can come to.
+    /// A snapshot lacks metadata, a valid log position or a valid configuration.
     #[error("a snapshot without {0}")]
     Snapshot(&'static str),
-    /// A proposal or a read with too few or too many entries.
+    /// A proposal or ReadIndex message has the wrong number of entries.
     #[error("{0} entries in a message of kind {1}")]
     EntryCount(usize, i32),
-    /// Something else than an append on the stream of appends.
+    /// A message other than an append arrived on the append stream.
     #[error("a message of kind {0} on the stream of appends")]
     NotAnAppend(i32),
-    /// A frame of a kind that there is not.
+    /// The frame type is unknown.
     #[error("a frame of kind {0}")]
     Frame(u8),
-    /// The stream of appends began with a frame that continues.
+    /// The append stream started with a continuation frame.
     #[error("a frame that continues nothing")]
     NothingToContinue,
 }
 
-/// Terms and places beyond this come from no cluster that ever ran; refusing them keeps the next one countable.
+/// No real cluster reaches a larger term or index. Rejecting them ensures that incrementing cannot overflow.
 const NUMBER_MAX: u64 = u64::MAX / 2;
-/// What a candidate says whose leader asked it to stand.
+/// The context of a vote request in a leadership transfer.
 const TRANSFER: &[u8] = b"CampaignTransfer";
 
-/// The message as it goes over the wire.
+/// Converts a message to protobuf.
 #[must_use]
 pub fn wire(from: MemberId, to: MemberId, message: &Message) -> raftpb::Message {
     let blank = |kind: MessageType, term: Option<Term>| raftpb::Message {
@@ -184,13 +182,13 @@ pub fn wire(from: MemberId, to: MemberId, message: &Message) -> raftpb::Message 
     }
 }
 
-/// What says that a connection lives.
+/// The keepalive message of a connection.
 #[must_use]
 pub fn link_heartbeat() -> raftpb::Message {
     raftpb::Message { r#type: Some(MessageType::MsgHeartbeat.into()), ..raftpb::Message::default() }
 }
 
-/// An entry as it goes over the wire: as it is in the log.
+/// Converts an entry to protobuf, with the same encoding as in the WAL.
 pub(super) fn entry(entry: &Entry) -> raftpb::Entry {
     raftpb::Entry {
         r#type: kind_number(entry.kind),
@@ -200,7 +198,7 @@ pub(super) fn entry(entry: &Entry) -> raftpb::Entry {
     }
 }
 
-/// A snapshot as it goes over the wire, without the data that etcd's old store would have.
+/// Converts a snapshot to protobuf, without the v2 store data.
 fn snapshot(snapshot: &Snapshot) -> raftpb::Snapshot {
     let list = |members: &BTreeSet<MemberId>| members.iter().map(|member| member.0).collect();
     let Configuration { voters, learners } = &snapshot.configuration;
@@ -223,7 +221,7 @@ fn proposed(proposal: &Proposal) -> raftpb::Entry {
     raftpb::Entry { r#type: kind_number(proposal.kind), data, ..raftpb::Entry::default() }
 }
 
-/// etcd's number of an entry's kind; the normal one is left out.
+/// etcd's entry type number. The normal type is omitted.
 const fn kind_number(kind: EntryKind) -> Option<i32> {
     match kind {
         EntryKind::Normal => None,
@@ -232,18 +230,18 @@ const fn kind_number(kind: EntryKind) -> Option<i32> {
     }
 }
 
-/// Reads a message.
+/// Decodes and validates a message.
 ///
 /// # Errors
-/// The bytes are nothing that a member could have sent.
+/// No correct member could have sent these bytes.
 pub fn read(bytes: Bytes) -> Result<Received, Malformed> {
     meaning(parse(bytes)?)
 }
 
-/// Reads the protobuf message, if its shape is one that a member sends.
+/// Decodes the protobuf message, checking its size limits first.
 ///
 /// # Errors
-/// The bytes are no such message.
+/// The encoding is invalid or exceeds a limit.
 pub fn parse(bytes: Bytes) -> Result<raftpb::Message, Malformed> {
     if let Some(message) = fast_decode::parse(&bytes) {
         return Ok(message);
@@ -252,15 +250,15 @@ pub fn parse(bytes: Bytes) -> Result<raftpb::Message, Malformed> {
     raftpb::Message::decode(bytes).map_err(|error| Malformed::Protobuf(error.to_string()))
 }
 
-/// Reads an entry of the log.
+/// Decodes and validates a log entry.
 pub(super) fn parse_entry(bytes: Bytes) -> Result<Entry, Malformed> {
     raftpb::Entry::decode(bytes).map_err(|error| Malformed::Protobuf(error.to_string())).and_then(logged)
 }
 
-/// What a message says.
+/// Validates a protobuf message and converts it to a Raft message.
 ///
 /// # Errors
-/// It is nothing that a member could have said.
+/// No correct member could have sent it.
 pub fn meaning(mut wire: raftpb::Message) -> Result<Received, Malformed> {
     let number = wire.r#type.unwrap_or_default();
     let Ok(kind) = MessageType::try_from(number) else {
@@ -325,12 +323,12 @@ pub fn meaning(mut wire: raftpb::Message) -> Result<Received, Malformed> {
 }
 
 impl Received {
-    /// As far as it may come to this member, `local`, over a connection of `remote`: who said it, and what.
+    /// Returns the Raft message if `local` may accept it from a connection to `remote`. A keepalive yields `None`.
     ///
-    /// A proposal or a read may be passed on and name its first sender, but whoever passed it on is who said it.
+    /// A forwarded proposal or ReadIndex request may carry its original sender, but counts as sent by `remote`.
     ///
     /// # Errors
-    /// It is dropped.
+    /// The message must be dropped.
     pub fn over_link(self, remote: MemberId, local: MemberId) -> Result<Option<Message>, Dropped> {
         match self {
             Self::LinkHeartbeat => Ok(None),
@@ -345,12 +343,12 @@ impl Received {
     }
 }
 
-/// Whether members hand such a message on without changing who it is from.
+/// Whether members forward this message type without rewriting its sender.
 const fn is_passed_on(message: &Message) -> bool {
     matches!(message, Message::Propose { .. } | Message::ReadIndex { .. })
 }
 
-/// An append of a leader of `term`, if it could have been one.
+/// Builds an append, checking that a leader of `term` could have sent it.
 pub(super) fn append(
     term: Term,
     previous: LogPosition,
@@ -388,7 +386,7 @@ fn ballot(wire: &raftpb::Message, kind: MessageType, index: Index) -> Result<Mes
     Ok(Message::VoteRequest { term, last, cause: if is_transfer { Cause::Transfer } else { Cause::Timeout } })
 }
 
-/// What a snapshot says of the log.
+/// Extracts and validates a snapshot's log position and configuration.
 fn of_log(wire: &raftpb::Message) -> Result<Snapshot, Malformed> {
     let without = Malformed::Snapshot;
     let metadata = wire.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
@@ -417,7 +415,7 @@ fn logged(wire: raftpb::Entry) -> Result<Entry, Malformed> {
     Ok(Entry { term, index: index(wire.index)?, kind, payload })
 }
 
-/// The kind of an entry and its payload. A change of the configuration always says something, or the log could not be read again.
+/// Validates an entry's type and payload. A configuration change must not be empty, or the WAL could not be replayed.
 fn content(kind: Option<i32>, data: Option<Bytes>) -> Result<(EntryKind, Bytes), Malformed> {
     let (number, payload) = (kind.unwrap_or_default(), data.unwrap_or_default());
     match number {
@@ -428,7 +426,7 @@ fn content(kind: Option<i32>, data: Option<Bytes>) -> Result<(EntryKind, Bytes),
     }
 }
 
-/// The token of a read: all that its one entry says.
+/// The token of a ReadIndex message, which is the data of its only entry.
 fn token(entries: Vec<raftpb::Entry>, kind: i32) -> Result<Bytes, Malformed> {
     let [entry] =
         <[raftpb::Entry; 1]>::try_from(entries).map_err(|entries| Malformed::EntryCount(entries.len(), kind))?;
@@ -439,7 +437,8 @@ fn context(wire: &raftpb::Message) -> Result<Bytes, Malformed> {
     small(wire.context.clone().unwrap_or_default())
 }
 
-/// Bytes that will be kept or repeated: a copy, so that they do not hold the buffer they came in.
+/// Checks the size of an opaque value that will be retained or echoed, and copies it so that it does not pin the
+/// receive buffer.
 fn small(bytes: Bytes) -> Result<Bytes, Malformed> {
     let most = limits::CONTEXT_BYTES_MAX;
     if most < bytes.len() {
@@ -462,7 +461,7 @@ fn no_term(wire: &raftpb::Message) -> Result<(), Malformed> {
     }
 }
 
-/// A term that may be zero.
+/// Validates a term that may be zero.
 const fn later_term(term: Option<u64>, kind: i32) -> Result<Term, Malformed> {
     match term {
         None => Ok(Term(0)),

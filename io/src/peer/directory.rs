@@ -1,13 +1,14 @@
-//! Whom this member knows: what the adapter to the network asks before it lets anyone speak.
+//! The set of known peers, which the transport checks before it accepts messages.
 //!
-//! Filled by whoever follows the membership; a table of its own, because a look at it must not wait for the store. It may be a moment behind the log, as every member is.
+//! The driver updates it when the membership changes. It is separate from the store so that a lookup never waits for
+//! the store's lock. Like any member's view, it may briefly lag behind the log.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use detcd_core::ids::MemberId;
 
-/// The table. Clones share it.
+/// The IDs of the current and removed members. Clones share them.
 #[derive(Clone, Debug)]
 pub struct Directory {
     member: MemberId,
@@ -21,46 +22,46 @@ struct Known {
     removed: BTreeSet<MemberId>,
 }
 
-/// What somebody is to this member.
+/// How a member ID relates to this member.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum PeerStatus {
     /// This member itself.
     Own,
     /// Another member.
     Member,
-    /// One that has left for good.
+    /// A permanently removed member.
     Removed,
-    /// Nobody, as far as is known here.
+    /// An ID that this member does not know.
     Unknown,
 }
 
 impl Directory {
-    /// The table of `member` in `cluster`, which knows nobody else yet.
+    /// Creates the directory of `member` in `cluster`, with no peers.
     #[must_use]
     pub fn new(cluster: u64, member: MemberId) -> Self {
         Self { member, cluster, known: Arc::default() }
     }
 
-    /// This member.
+    /// This member's ID.
     #[must_use]
     pub const fn member(&self) -> MemberId {
         self.member
     }
 
-    /// Its cluster.
+    /// The cluster ID.
     #[must_use]
     pub const fn cluster(&self) -> u64 {
         self.cluster
     }
 
-    /// Says who belongs to the cluster from now on, and who has left it for good.
+    /// Replaces the sets of current and removed members.
     pub fn set(&self, members: impl IntoIterator<Item = MemberId>, removed: impl IntoIterator<Item = MemberId>) {
         let known = Known { members: members.into_iter().collect(), removed: removed.into_iter().collect() };
-        // Whole sets replace each other, so a panic elsewhere left nothing half done.
+        // The sets are replaced as a whole, so a poisoned lock cannot hold a partial update.
         *self.known.write().unwrap_or_else(PoisonError::into_inner) = known;
     }
 
-    /// What `id` is to this member. Who has left stays removed, whatever else is said of it.
+    /// The status of `id`. Removal takes precedence over any other status.
     #[must_use]
     pub fn status_of(&self, id: MemberId) -> PeerStatus {
         let known = self.known.read().unwrap_or_else(PoisonError::into_inner);

@@ -1,4 +1,5 @@
-//! Messages in the form that members give them, read in one go. There are many of these, and nearly no others: snapshots, and what somebody made up.
+//! A single-pass decoder for messages in the form that members normally send. It covers nearly all traffic; snapshots
+//! and unusual encodings use the generated code.
 
 use bytes::Bytes;
 use detcd_proto::raftpb;
@@ -6,7 +7,7 @@ use detcd_proto::raftpb;
 use super::limits;
 use crate::codec::wire::{self, Value};
 
-/// The message, unless it takes a closer look.
+/// Decodes the message, or returns `None` if it needs the full decoder.
 pub(super) fn parse(bytes: &Bytes) -> Option<raftpb::Message> {
     let mut message = raftpb::Message::default();
     let mut rest = &bytes[..];
@@ -31,7 +32,7 @@ pub(super) fn parse(bytes: &Bytes) -> Option<raftpb::Message> {
     Some(message)
 }
 
-/// An entry that lies in `bytes`.
+/// Decodes an entry from a subslice of `bytes`.
 fn entry(bytes: &Bytes, of: &[u8]) -> Option<raftpb::Entry> {
     let mut entry = raftpb::Entry::default();
     let mut rest = of;
@@ -87,7 +88,7 @@ mod tests {
             let bytes = message.encode_to_vec();
             let is_odd = message.entries.iter().any(|entry| entry.r#type.is_some_and(|kind| kind < 0));
             prop_assert_eq!(parse(&bytes.clone().into()), (!is_odd).then_some(message));
-            // Whatever else it takes it reads in the same way.
+            // Any mutated input that the fast path accepts must also decode identically.
             let mut bytes = bytes;
             bytes.truncate(cut.max(1));
             if let Some(byte) = bytes.len().checked_sub(1).map(|last| usize::from(wrong.0).min(last)) {

@@ -1,7 +1,12 @@
-//! What the fuzzer calls, and the stable tests too: any bytes as what another member says.
+//! Fuzz target that decodes arbitrary bytes as peer traffic. The regular tests call it too.
 //!
-//! The invariants it checks, whatever the bytes: reading ends, without a panic, in messages or a typed error; how the bytes are cut makes no difference; what is set aside stays in proportion to what
-//! arrived; every message that was read comes out the same when it is written and read again; over a connection comes only what its other end may say.
+//! It checks these invariants for any input:
+//!
+//! - Decoding terminates without a panic, in messages or a typed error.
+//! - The result does not depend on how the input is split into chunks.
+//! - Allocation is proportional to the bytes received.
+//! - Every decoded message round-trips.
+//! - A connection accepts only messages that its remote end may send.
 
 use bytes::BytesMut;
 use detcd_core::ids::MemberId;
@@ -14,13 +19,14 @@ use super::stream::{Decoder, Encoder, Kind};
 const REMOTE: MemberId = MemberId(2);
 const LOCAL: MemberId = MemberId(1);
 
-/// What a connection said until it ended, and how it ended.
+/// The messages decoded from a stream, and the error that ended it, if any.
 pub type Heard = (Vec<Received>, Result<(), Malformed>);
 
-/// Takes the bytes for a message, and behind a first byte for both streams; answers for the stream that this byte names, cut where it says.
+/// Decodes the input as a single message, then everything after the first byte as each stream type. The first byte
+/// selects the chunk size and the stream whose result is returned.
 ///
 /// # Panics
-/// If one of the promises above is broken: then there is a bug.
+/// If one of the invariants above is violated.
 pub fn listen(input: &[u8]) -> Heard {
     if let Ok(Received::Message(Envelope { from, to, message })) = codec::read(input.to_vec().into()) {
         let again = prost::Message::encode_to_vec(&codec::wire(from, to, &message));
@@ -41,7 +47,7 @@ pub fn listen(input: &[u8]) -> Heard {
     if head & 1 == 0 { appends } else { messages }
 }
 
-/// Hears what a stream says, `step` bytes at a time.
+/// Decodes a stream, feeding it `step` bytes at a time.
 pub fn hear(kind: Kind, bytes: &[u8], step: usize) -> Heard {
     let mut decoder = Decoder::new(kind, REMOTE, LOCAL);
     let mut heard = Vec::new();
@@ -60,13 +66,13 @@ pub fn hear(kind: Kind, bytes: &[u8], step: usize) -> Heard {
         Received::Message(envelope) => message_size(&envelope.message),
         Received::LinkHeartbeat | Received::Dropped(_) => 0,
     });
-    // The smallest entry has a length of eight bytes, or two in a whole message, and is a struct of some sixty.
+    // The smallest entry takes 8 bytes on the append stream, or 2 in a full message, and about 60 in memory.
     assert!(sizes.sum::<usize>() <= 1024 + 256 * bytes.len());
     (heard, Ok(()))
 }
 
-/// Nothing is taken for another member's word, nothing that was for another member, and no snapshot without its store; all else is taken. What
-/// is passed on may name its first sender.
+/// Checks that a connection drops exactly the messages with a wrong sender or recipient, and snapshots without a store.
+/// Forwarded messages may carry their original sender.
 fn check_link(received: &Received) {
     let taken = received.clone().over_link(REMOTE, LOCAL);
     let expected = match received {
@@ -83,7 +89,7 @@ fn check_link(received: &Received) {
     assert_eq!(taken, expected);
 }
 
-/// What was heard is heard again when it is said again.
+/// Checks that the decoded messages round-trip through the stream encoder.
 fn check_again(kind: Kind, heard: &[Received]) {
     let mut encoder = Encoder::new(kind, REMOTE, LOCAL);
     let mut out = BytesMut::new();

@@ -1,7 +1,8 @@
-//! What has arrived and waits for the driver: bounded in messages and in bytes, so that members which say much wait at their sockets.
+//! The queue of incoming peer messages for the driver. It is bounded in messages and bytes, which applies backpressure
+//! to the peers' connections.
 //!
-//! While the Raft log is full, appends and proposals are deferred in their order and keep their bytes, which slows
-//! their connections down. Heartbeats, votes and acknowledgements pass them.
+//! While the Raft log is full, appends and proposals are deferred in order and stay charged, which slows their
+//! connections down. Heartbeats, votes and acknowledgements overtake them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use crate::memory::{Charge, Consumer, MemoryBudget};
 /// Messages without entries up to this size are bounded by their number alone, so they never wait behind entries.
 const CONTROL_BYTES_MAX: usize = 256;
 
-/// The network's end. Clones share it.
+/// The transport's end of the inbox. Clones share it.
 #[derive(Clone, Debug)]
 pub struct Inbox {
     sender: mpsc::Sender<Held>,
@@ -27,7 +28,7 @@ pub struct Inbox {
     memory: MemoryBudget,
 }
 
-/// The driver's end.
+/// The driver's end of the inbox.
 #[derive(Debug)]
 pub struct InboxReceiver {
     receiver: mpsc::Receiver<Held>,
@@ -35,24 +36,24 @@ pub struct InboxReceiver {
     deferred: VecDeque<Held>,
 }
 
-/// Something that arrived, and the bytes that it holds until it is taken.
+/// A queued event, and the byte permits that it holds until it is received.
 #[derive(Debug)]
 struct Held {
     incoming: Incoming,
     _bytes: Option<(OwnedSemaphorePermit, Charge)>,
 }
 
-/// Nobody takes anything any more.
+/// The receiver was dropped.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Closed;
 
-/// Makes both ends, with a default memory budget of their own.
+/// Creates an inbox with its own default memory budget.
 #[must_use]
 pub fn inbox() -> (Inbox, InboxReceiver) {
     inbox_within(MemoryBudget::default())
 }
 
-/// Makes both ends, charged to the peers' share of `memory`.
+/// Creates an inbox that is charged to the peers' share of `memory`.
 #[must_use]
 pub fn inbox_within(memory: MemoryBudget) -> (Inbox, InboxReceiver) {
     let (sender, receiver) = mpsc::channel(limits::ARRIVALS_MAX);
@@ -62,10 +63,10 @@ pub fn inbox_within(memory: MemoryBudget) -> (Inbox, InboxReceiver) {
 }
 
 impl Inbox {
-    /// Hands it to the driver; waits while there is no room.
+    /// Queues an event for the driver, waiting for capacity.
     ///
     /// # Errors
-    /// The driver is gone.
+    /// The driver has exited.
     pub async fn deliver(&self, mut incoming: Incoming) -> Result<(), Closed> {
         let bytes = match self.charge(&mut incoming) {
             None => None,
@@ -76,7 +77,8 @@ impl Inbox {
         self.sender.send(Held { incoming, _bytes: bytes }).await.map_err(|_| Closed)
     }
 
-    /// The same for one who does not wait: it is lost if there is no room, which is the answer. Nobody takes what comes for a driver that is gone.
+    /// Queues an event without waiting. Returns false, and drops the event, if the inbox is full. If the driver has
+    /// exited, drops the event and returns true.
     #[must_use]
     pub fn offer(&self, mut incoming: Incoming) -> bool {
         let bytes = match self.charge(&mut incoming) {
@@ -108,13 +110,13 @@ impl Inbox {
         &self.memory
     }
 
-    /// Whether the driver is gone.
+    /// Whether the driver has exited.
     #[must_use]
     pub fn is_closed(&self) -> bool {
         self.sender.is_closed()
     }
 
-    /// Waits until the driver is gone.
+    /// Waits until the driver exits.
     pub async fn closed(&self) {
         self.sender.closed().await;
     }
@@ -126,7 +128,7 @@ impl InboxReceiver {
         self.admits_entries = admits;
     }
 
-    /// The next one; `None` when nobody can send any more.
+    /// Receives the next event. `None` once all senders are dropped.
     pub async fn recv(&mut self) -> Option<Incoming> {
         let mut next = self.next_deferred();
         while next.is_none() {
@@ -136,7 +138,7 @@ impl InboxReceiver {
         next
     }
 
-    /// The next one that is there already.
+    /// Receives the next event without waiting.
     pub fn try_recv(&mut self) -> Option<Incoming> {
         let mut next = self.next_deferred();
         while next.is_none() {
@@ -163,7 +165,7 @@ impl InboxReceiver {
 
 impl Drop for InboxReceiver {
     fn drop(&mut self) {
-        // Who waits for bytes must not wait for ever: what is queued is dropped, and gives them back.
+        // Dropping the queued events releases their permits, so that blocked senders do not wait forever.
         self.receiver.close();
         while self.receiver.try_recv().is_ok() {}
     }
@@ -174,8 +176,8 @@ const fn carries_entries(message: &Message) -> bool {
     matches!(message, Message::Append { .. } | Message::Propose { .. })
 }
 
-/// Gives every byte string of a decoded message an allocation of its own. As a slice, it would keep the connection's
-/// whole read buffer allocated for as long as Raft holds it, and only its own length would be accounted.
+/// Copies every byte string of a decoded message into its own allocation. A slice would keep the connection's whole
+/// read buffer allocated for as long as Raft holds it, while only its own length is accounted for.
 fn detach(message: &mut Message) {
     let copy = |bytes: &mut Bytes| *bytes = Bytes::copy_from_slice(bytes);
     match message {
@@ -187,7 +189,7 @@ fn detach(message: &mut Message) {
     }
 }
 
-/// About what a message costs in memory.
+/// The approximate memory footprint of a message.
 #[must_use]
 pub fn message_size(message: &Message) -> usize {
     let payloads = match message {
@@ -231,7 +233,7 @@ mod tests {
     async fn bytes_that_wait_are_bounded_and_come_back_when_they_are_taken() {
         let (inbox, mut arrivals) = inbox();
         inbox.deliver(heartbeat(inbox.bytes_max / 2)).await.unwrap();
-        // Larger than all the room: it gets in, alone.
+        // A message larger than the inbox is admitted once the inbox is empty.
         let giant = tokio::spawn({
             let inbox = inbox.clone();
             async move { inbox.deliver(heartbeat(inbox.bytes_max + 1)).await }

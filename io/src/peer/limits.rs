@@ -1,50 +1,54 @@
-//! Every bound of the way between members, and how they relate. Full always has a defined answer, named beside each.
+//! The peer transport's limits and their relationships. Each states what happens when it is reached.
 
 use crate::memory::{Consumer, MemoryBudget};
 
-/// Messages waiting for one stream to a member. Full: what comes is dropped, and the member reported as unreachable.
+/// Messages queued for one stream to a peer. When full, new messages are dropped and the peer is reported unreachable.
 pub const STREAM_MESSAGES_MAX: usize = 4096;
-/// Messages waiting to be posted to a member that has opened no stream. Full: the same, but that proposals have as much room as on a stream.
+/// Messages queued for POST to a peer that has no open stream. Overflow is handled as for a stream. Proposals get the
+/// larger stream limit.
 pub const PIPELINE_MESSAGES_MAX: usize = 64;
-/// Messages being posted to one member at once. The others wait in the queue above.
+/// Concurrent POST requests to one peer. Further messages wait in the pipeline queue.
 pub const PIPELINE_WORKERS: usize = 4;
-/// Messages that have arrived and wait for the driver. Full: nothing more is read from the connections.
+/// Incoming messages queued for the driver. When full, the connections are not read.
 pub const ARRIVALS_MAX: usize = 4096;
-/// Parts of a snapshot that wait for the disk, each no longer than what one read of a socket gives. Full: nothing more is read.
+/// Snapshot chunks queued for the disk, each at most one socket read. When full, the connection is not read.
 pub const SPOOL_PARTS_MAX: usize = 8;
-/// Members that are not known yet and want answers; a member that is behind meets them. One more: the oldest goes.
+/// Senders that are not in the membership yet but need responses, which happens on a lagging member. At the limit, the
+/// oldest is evicted.
 pub const STRANGERS_MAX: usize = 8;
-/// Connections of other members at once. Full: the next one waits to be taken.
+/// Concurrent peer connections. At the limit, new ones wait to be accepted.
 pub const CONNECTIONS_MAX: usize = 1024;
-/// Bytes of one message or frame from another member. Larger: the connection ends.
+/// Bytes of one message or frame from a peer. A larger one closes the connection.
 ///
-/// etcd takes 512 MiB. What it sends is far below: entries up to 1 MiB together, or one that is larger alone, and that is one client's request, of which etcd advises no more than 10 MiB.
+/// etcd accepts 512 MiB but sends far less: entries of up to 1 MiB in total, or a single larger entry. That entry is
+/// one client request, for which etcd recommends at most 10 MiB.
 pub const FRAME_BYTES_MAX: usize = 64 << 20;
-/// Entries of one message: more than fit into etcd's 1 MiB, of which each takes at least four bytes. More: the connection ends.
+/// Entries per message. This covers etcd's 1 MiB batches, since each entry takes at least four bytes. More closes the
+/// connection.
 pub const FRAME_ENTRIES_MAX: usize = 1 << 18;
-/// Bytes of what is opaque in a heartbeat or a read; etcd's have eight. More: the message is malformed.
+/// Bytes of the opaque context of a heartbeat or ReadIndex message; etcd uses eight. A larger one is malformed.
 pub const CONTEXT_BYTES_MAX: usize = 64;
-/// Bytes that tell the members of a configuration, some thousands of them. More: the message is malformed.
+/// Bytes of a snapshot's encoded configuration, enough for thousands of members. A larger one is malformed.
 pub const CONFIGURATION_BYTES_MAX: usize = 64 << 10;
 
 const _: () = {
     assert!(PIPELINE_MESSAGES_MAX <= STREAM_MESSAGES_MAX);
-    // Whatever can be replicated fits in a snapshot.
+    // Any value that can be replicated must fit in a snapshot frame.
     assert!(FRAME_BYTES_MAX < crate::store::row_stream::FRAME_BYTES_MAX);
 };
 
-/// The limits that follow from the peers' share of the memory budget. One message may exceed any of them.
+/// The limits derived from the peers' share of the memory budget. A single message may exceed any of them.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct ByteLimits {
-    /// Messages that wait for the driver. Full: connections that carry entries are not read.
+    /// Messages queued for the driver. When full, connections that carry entries are not read.
     pub inbox: usize,
-    /// Entries that one follower has not acknowledged. Full: the leader sends it no more.
+    /// Entries that one follower has not acknowledged. At the limit, the leader pauses appends to it.
     pub in_flight: usize,
-    /// Messages that wait for one append stream: twice the in-flight window. Full: the message is dropped, and the member
-    /// is reported as unreachable.
+    /// Messages queued for one append stream: twice the in-flight window. When full, the message is dropped and the
+    /// peer is reported unreachable.
     pub append_outbox: usize,
-    /// The same for the other stream and for posts. They carry forwarded proposals, which Raft does not retry, so there
-    /// is room for as many as clients may have pending.
+    /// The corresponding limit for the message stream and the pipeline. They carry forwarded proposals, which Raft does
+    /// not retry, so the limit covers as many as clients may have pending.
     pub outbox: usize,
 }
 

@@ -1,13 +1,25 @@
-//! Members talk to each other: etcd's peer protocol, apart from sockets.
+//! etcd's peer protocol, independent of sockets.
 //!
-//! The driver says what is to be sent through a [`Transport`] and takes what arrives from [`InboxReceiver`]. Both sides of that line are the same for the binary, whose transport is HTTP
-//! (`server/src/peer`), and for the simulator, whose transport is its own network; both carry the bytes that are made and read here.
+//! The driver sends through a [`Transport`] and receives from an [`InboxReceiver`]. The binary's transport is HTTP
+//! (`server/src/peer`), and the simulator's is its own network. Both carry the bytes that this module encodes and
+//! decodes.
 //!
-//! Invariants: no call of a transport waits; every queue is bounded in messages and in bytes ([`limits`]); a message may be lost, doubled or overtaken on its way, and the engine lives with that,
-//! but what arrives was said by a member: bytes that no member could have sent end here with a typed error, before anything grows by more than what was received.
+//! Invariants:
 //!
-//! Reading order: this file (the line), [`directory`] (who is known), [`mod@inbox`] and [`outbox`] (what waits), [`codec`] (messages to bytes and back, after a look at their
-//! size), [`stream`] and [`msgappv2`] (bytes cut into messages), [`snapshot_receiver`] (a store that arrives).
+//! - No transport call blocks.
+//! - Every queue is bounded in messages and in bytes ([`limits`]).
+//! - Messages may be lost, duplicated or reordered, which Raft tolerates.
+//! - Input that no correct member could have sent is rejected with a typed error, before memory grows by more than the
+//!   bytes received.
+//!
+//! Suggested reading order:
+//!
+//! - this file: the transport interface
+//! - [`directory`]: the known peers
+//! - [`mod@inbox`] and [`outbox`]: the queues
+//! - [`codec`]: message encoding, decoding and size checks
+//! - [`stream`] and [`msgappv2`]: framing
+//! - [`snapshot_receiver`]: incoming snapshots
 
 pub mod body_budget;
 pub mod codec;
@@ -37,99 +49,94 @@ use crate::copier::{Format, StoreCopy};
 pub use directory::{Directory, PeerStatus};
 pub use inbox::{Inbox, InboxReceiver, inbox, inbox_within};
 
-/// What reaches the driver from other members.
+/// An event from the transport to the driver.
 #[derive(Debug)]
 pub enum Incoming {
-    /// A member said something.
+    /// A Raft message from a peer.
     Message {
-        /// Who.
         from: MemberId,
-        /// What.
         message: Message,
     },
-    /// Something that was to be sent to this member did not leave.
+    /// A message to this peer could not be sent.
     Unreachable {
-        /// The member.
         member: MemberId,
     },
-    /// A snapshot that was to be sent has ended its way.
+    /// An outgoing snapshot transfer finished.
     SnapshotSent {
-        /// The member that was to get it.
         to: MemberId,
-        /// Whether it took it over.
+        /// Whether the recipient accepted it.
         is_received: bool,
     },
-    /// A member says that this one was removed from the cluster.
+    /// A peer reports that this member was removed from the cluster.
     Removed {
-        /// Who says it.
+        /// The reporting peer.
         by: MemberId,
     },
-    /// A leader sent its store.
+    /// A snapshot from the leader.
     Snapshot {
-        /// Who.
         from: MemberId,
-        /// The message, which stands for the log.
+        /// The Raft message, with the snapshot's log position and configuration.
         message: Message,
-        /// The store.
         store: SentStore,
-        /// What the sender is told; dropped, it is told that the member is stopping.
+        /// The response to the sender. If it is dropped, the sender gets a "server stopped" error.
         answer: oneshot::Sender<Result<(), SnapshotRefused>>,
     },
 }
 
-/// A store that a leader sends.
+/// The store data of an incoming snapshot.
 #[derive(Debug)]
 pub enum SentStore {
-    /// A bbolt file: all the bytes that were sent, synced, the name as well. From here on it is the receiver's to remove.
+    /// A complete bbolt file, synced along with its directory entry. The recipient is responsible for removing it.
     File(PathBuf),
-    /// Rows that are still arriving. Dropped, they are not wanted.
+    /// A row stream that is still arriving. Dropping it cancels the transfer.
     Rows(mpsc::Receiver<Bytes>),
 }
 
-/// Why a snapshot was not taken, in the words that its sender is told.
+/// Why a snapshot was rejected. The message is returned to its sender.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum SnapshotRefused {
-    /// The sender has left the cluster.
+    /// The sender was removed from the cluster.
     #[error("cannot process message from removed member")]
     Removed,
-    /// The member is stopping.
     #[error("etcdserver: server stopped")]
     Stopping,
-    /// Anything else.
+    /// Any other reason.
     #[error("{0}")]
     Refused(String),
 }
 
-/// Another member, as one who connects to it needs it.
+/// A peer's ID and addresses.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Peer {
-    /// The member.
     pub id: MemberId,
-    /// Where it is reached: texts that [`Url`](crate::boot::url::Url) accepts. Each is tried in turn.
+    /// Peer URLs that [`Url`](crate::boot::url::Url) accepts. They are tried in rotation.
     pub urls: Vec<String>,
 }
 
-/// What a driver says to other members. No call waits; what finds no room is dropped and comes back as [`Incoming::Unreachable`].
+/// Sends the driver's messages to peers. No call blocks: if a queue is full, the message is dropped and reported as
+/// [`Incoming::Unreachable`].
 pub trait Transport: Send + Sync + 'static {
     /// Sends a message.
     fn send(&self, to: MemberId, message: Message);
 
-    /// What this member takes a store as, as far as is known.
+    /// The snapshot format that a peer is known to accept.
     fn snapshot_format(&self, _of: MemberId) -> Format {
         Format::Bbolt
     }
 
-    /// Sends a snapshot, with the store as it was copied after the message's place in the log was applied. Comes back as [`Incoming::SnapshotSent`].
+    /// Sends a snapshot message with a store copy that includes the message's log position. The result is reported as
+    /// [`Incoming::SnapshotSent`].
     fn send_snapshot(&self, to: MemberId, message: Message, copy: StoreCopy);
 
-    /// The members to talk to from now on, without this one; idempotent. The connections of those that are missing end after a last flush.
+    /// Sets the peers, excluding this member. Idempotent. Connections to peers that are no longer listed are flushed
+    /// and closed.
     fn set_peers(&self, peers: &[Peer]);
 
-    /// Since when something has been arriving from this member; `None` if it is not connected.
+    /// Since when the connection from this peer has been active. `None` if it is not connected.
     fn active_since(&self, member: MemberId) -> Option<Instant>;
 }
 
-/// The transport of one who has nobody to talk to: whatever is said is lost.
+/// A transport without peers, which drops every message.
 #[derive(Clone, Copy, Debug)]
 pub struct NoPeers;
 

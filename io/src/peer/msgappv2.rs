@@ -1,6 +1,8 @@
-//! The stream of appends, etcd's `msgappv2`: an append that continues the one before it needs to say little more than its entries.
+//! etcd's `msgappv2` stream encoding. An append that directly follows the previous one is sent as little more than its
+//! entries.
 //!
-//! Three frames: a sign of life, entries that continue, a whole message. Both ends of a connection keep where the last append ended; a new connection knows nothing, so its first append is whole.
+//! There are three frame types: keepalive, continuation and full message. Both ends track where the last append ended.
+//! A new connection has no such state, so its first append is a full message.
 //!
 //! ```text
 //! 00                                                     the connection lives
@@ -22,24 +24,24 @@ const HEARTBEAT: u8 = 0;
 const ENTRIES: u8 = 1;
 const WHOLE: u8 = 2;
 
-/// Where the last append of a connection ended; nowhere, at its start.
+/// Where the connection's last append ended. Zero on a new connection.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 struct Place {
     term: Term,
     index: Index,
 }
 
-/// The writing end of one connection.
+/// Encodes the appends of one connection.
 #[derive(Clone, Debug, Default)]
 pub struct Encoder {
     place: Place,
 }
 
 impl Encoder {
-    /// Appends the frame of a message, which must be an append.
+    /// Appends the frame of a message to `out`.
     ///
     /// # Panics
-    /// If it is none: nothing else is routed here.
+    /// If the message is not an append. No other type is routed here.
     pub fn put(&mut self, from: MemberId, to: MemberId, message: &Message, out: &mut BytesMut) {
         let Message::Append { term, previous, entries, commit } = message else {
             panic!("only appends have a place on this stream")
@@ -59,13 +61,13 @@ impl Encoder {
         self.place = Place { term: *term, index: last };
     }
 
-    /// Appends a sign of life.
+    /// Appends a keepalive frame to `out`.
     pub fn heartbeat(out: &mut BytesMut) {
         out.put_u8(HEARTBEAT);
     }
 }
 
-/// Appends a message behind its length.
+/// Appends a length-prefixed message to `out`.
 pub(super) fn put_sized(message: &impl prost::Message, out: &mut BytesMut) {
     let length = message.encoded_len();
     out.reserve(8 + length);
@@ -73,7 +75,7 @@ pub(super) fn put_sized(message: &impl prost::Message, out: &mut BytesMut) {
     message.encode(out).expect("there is room for its length");
 }
 
-/// The reading end of one connection.
+/// Decodes the appends of one connection.
 #[derive(Clone, Debug)]
 pub struct Decoder {
     remote: MemberId,
@@ -82,7 +84,7 @@ pub struct Decoder {
     reading: Reading,
 }
 
-/// What comes next.
+/// What the decoder expects next.
 #[derive(Clone, Debug)]
 enum Reading {
     Kind,
@@ -91,7 +93,7 @@ enum Reading {
     Whole,
 }
 
-/// A frame of entries, as far as it has come.
+/// A partially decoded continuation frame.
 #[derive(Clone, Debug, Default)]
 struct Entries {
     left: usize,
@@ -100,17 +102,17 @@ struct Entries {
 }
 
 impl Decoder {
-    /// For what `remote` sends to this member, `local`.
+    /// Creates a decoder for the stream from `remote` to this member, `local`.
     #[must_use]
     pub const fn new(remote: MemberId, local: MemberId) -> Self {
         let place = Place { term: Term(0), index: Index::ZERO };
         Self { remote, local, place, reading: Reading::Kind }
     }
 
-    /// Takes the next frame from the front of `buffer`, or as much of it as is there.
+    /// Consumes as much of the next frame as `buffer` holds, and returns its message once it is complete.
     ///
     /// # Errors
-    /// No member sends such bytes. Nothing that follows can be read.
+    /// The frame is malformed. The rest of the stream cannot be decoded.
     pub fn read(&mut self, buffer: &mut BytesMut) -> Result<Option<Received>, Malformed> {
         loop {
             match &mut self.reading {
@@ -149,7 +151,7 @@ impl Decoder {
         }
     }
 
-    /// The memory of the entries of a frame that has arrived in part.
+    /// The memory held by the entries of a partially received frame.
     pub(super) const fn buffered_bytes(&self) -> usize {
         match &self.reading {
             Reading::Entries(frame) => frame.bytes + frame.entries.len() * size_of::<Entry>(),
@@ -159,7 +161,7 @@ impl Decoder {
 
     fn continued(&mut self, entries: Vec<Entry>, commit: u64) -> Result<Received, Malformed> {
         let Place { term, index } = self.place;
-        // No overflow: an index that was read, and a frame's entries, are far below that.
+        // Cannot overflow: a validated index plus a frame's entry count is far below `u64::MAX`.
         self.place.index = index.plus(entries.len() as u64);
         let message = codec::append(term, LogPosition::new(index, term), entries, codec::index(Some(commit))?)?;
         Ok(Received::Message(Envelope { from: self.remote, to: self.local, message }))
@@ -181,7 +183,7 @@ impl Decoder {
 }
 
 impl Entries {
-    /// Takes the entries that are there. Answers whether those were all.
+    /// Consumes the complete entries in `buffer`. Returns whether the frame has no more.
     fn read(&mut self, buffer: &mut BytesMut) -> Result<bool, Malformed> {
         while 0 < self.left {
             let Some(bytes) = take_sized(buffer, limits::FRAME_BYTES_MAX - self.bytes)? else { return Ok(false) };

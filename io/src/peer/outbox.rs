@@ -1,4 +1,5 @@
-//! What waits to be sent to one member on one way: bounded, filled without waiting, and on a stream taken whole, so that everything that gathered goes out in one write.
+//! A bounded queue of outgoing messages for one peer and one channel. Pushing never blocks. A stream writer drains the
+//! whole queue, so that the batch goes out in one write.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
@@ -10,7 +11,7 @@ use super::inbox::message_size;
 use super::limits;
 use crate::memory::{Charge, Consumer, MemoryBudget};
 
-/// The queue. Anybody fills it, and several may take from it.
+/// A multi-producer, multi-consumer message queue.
 #[derive(Debug)]
 pub struct Outbox {
     waiting: Mutex<Waiting>,
@@ -26,12 +27,12 @@ struct Waiting {
     charge: Charge,
 }
 
-/// There was no room; this is the message.
+/// The queue is full. Holds the rejected message.
 #[derive(Debug, Eq, PartialEq)]
 pub struct Full(pub Message);
 
 impl Outbox {
-    /// An empty queue with so much room, charged to the peers' share of `memory`.
+    /// Creates an empty queue with these limits, charged to the peers' share of `memory`.
     #[must_use]
     pub fn new(messages_max: usize, bytes_max: usize, memory: &MemoryBudget) -> Self {
         let waiting = Mutex::new(Waiting { messages: VecDeque::new(), charge: memory.open(Consumer::Peers) });
@@ -41,9 +42,9 @@ impl Outbox {
     /// Adds a message.
     ///
     /// # Errors
-    /// The queue is full. The last message that is admitted may exceed the limit in bytes.
+    /// The queue is full. The last admitted message may exceed the byte limit.
     pub fn push(&self, message: Message) -> Result<(), Full> {
-        // Raft says anything else again. A proposal that is lost keeps its client waiting for seconds.
+        // Raft retries all other messages. A lost proposal keeps its client waiting for seconds.
         let is_proposal = matches!(message, Message::Propose { .. });
         let messages_max =
             if is_proposal { self.messages_max.max(limits::STREAM_MESSAGES_MAX) } else { self.messages_max };
@@ -60,14 +61,14 @@ impl Outbox {
         Ok(())
     }
 
-    /// Takes everything that waits, oldest first. The caller holds the charge until the messages are written.
+    /// Drains the queue, oldest first. The caller holds the charge until the messages are written.
     pub fn take(&self) -> (VecDeque<Message>, Charge) {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         let charge = std::mem::replace(&mut waiting.charge, self.memory.open(Consumer::Peers));
         (std::mem::take(&mut waiting.messages), charge)
     }
 
-    /// Takes the oldest message.
+    /// Removes the oldest message.
     pub fn pop(&self) -> Option<Message> {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         let message = waiting.messages.pop_front()?;
@@ -76,7 +77,7 @@ impl Outbox {
         Some(message)
     }
 
-    /// Waits until something does.
+    /// Waits until the queue is not empty.
     pub async fn filled(&self) {
         while self.waiting.lock().unwrap_or_else(PoisonError::into_inner).messages.is_empty() {
             self.filled.notified().await;
@@ -138,7 +139,7 @@ mod tests {
         outbox.push(message(1)).unwrap();
         outbox.push(message(2)).unwrap();
         assert_eq!(taker.await.unwrap(), 2);
-        // The wake-up of an earlier filling is no filling.
+        // A stale notification must not end the wait.
         outbox.push(message(1)).unwrap();
         let _ = outbox.take();
         tokio::select! {

@@ -1,4 +1,5 @@
-//! A look at a message's bytes before they are decoded: what two bytes each would turn into something a hundred times as large is counted first.
+//! Checks a message's size before decoding it. Repeated fields are counted first, because two encoded bytes can expand
+//! a hundredfold in memory.
 
 use super::codec::Malformed;
 use super::limits;
@@ -7,10 +8,10 @@ use crate::codec::wire::{self, Value};
 const ENTRIES: u64 = 7;
 const SNAPSHOT: u64 = 9;
 const RESPONSES: u64 = 14;
-/// In a snapshot.
+/// A field of `Snapshot`. The others are fields of `Message`.
 const METADATA: u64 = 2;
 
-/// Refuses what would decode into much more than its bytes.
+/// Rejects input that would expand to much more than its encoded size.
 pub(super) fn check(message: &[u8]) -> Result<(), Malformed> {
     let (mut entries, mut configuration) = (0, 0);
     for field in Fields(message) {
@@ -18,7 +19,7 @@ pub(super) fn check(message: &[u8]) -> Result<(), Malformed> {
         match number {
             ENTRIES => entries += 1,
             SNAPSHOT => configuration += metadata_bytes(body)?,
-            // Messages in messages are local to a process.
+            // Nested response messages are process-local.
             RESPONSES => return Err(Malformed::Field(RESPONSES)),
             _ => {}
         }
@@ -42,7 +43,7 @@ pub(super) const fn at_most(what: &'static str, found: usize, most: usize) -> Re
     if found <= most { Ok(()) } else { Err(Malformed::TooLarge { what, found: found as u64, most: most as u64 }) }
 }
 
-/// The fields of a protobuf message: their numbers, and their bytes if they have a length.
+/// Iterates over a protobuf message's field numbers, with the bytes of length-delimited fields.
 struct Fields<'a>(&'a [u8]);
 
 impl<'a> Iterator for Fields<'a> {
@@ -76,7 +77,7 @@ mod tests {
             Err(Malformed::TooLarge { what: "entries", .. })
         ));
         assert_eq!(check(&[0x72, 0]), Err(Malformed::Field(14)));
-        // Many snapshots with a little configuration each are one when they are merged.
+        // Repeated snapshot fields are merged when decoded, so their configuration sizes add up.
         let metadata = [&[0x4a, 0x84, 0x01, 0x12, 0x81, 0x01][..], &[0; 129]].concat();
         assert_eq!(check(&metadata), Ok(()));
         assert!(check(&metadata.repeat(600)).is_err());

@@ -1,10 +1,16 @@
-//! What the fuzzer calls, and the stable tests too: any bytes as the body of a snapshot that another member sends, all the way to a store that can take the present one's place.
+//! Fuzz target that processes arbitrary bytes as the body of an incoming snapshot, up to a staged store. The regular
+//! tests call it too.
 //!
-//! The invariants it checks, whatever the bytes: it ends, without a panic, in a store that holds what was sent, or in a typed refusal; of a refused one, of one that was cut off, and of one that the disk
-//! refused, nothing is left; how the body is cut makes no difference, and nothing is set aside for what was only announced.
+//! It checks these invariants for any input:
 //!
-//! The first byte chooses what goes wrong besides and how the body is cut. Since no message fits a database by chance, what is behind the message is tried once more with metas that check out, behind a
-//! message that fits it. [`receive_rows`] does the same for a store that comes as rows.
+//! - Processing terminates without a panic, in a store that holds the sent rows or in a typed error.
+//! - A rejected or truncated snapshot, or one that hit a disk error, leaves no files behind.
+//! - The result does not depend on how the body is split into chunks.
+//! - No memory is allocated based on a declared length.
+//!
+//! The first byte selects an injected failure and the chunk size. A random header never matches its database, so the
+//! database is tried a second time with valid meta pages and a matching header. [`receive_rows`] does the same for a
+//! row stream.
 
 mod rows;
 
@@ -44,53 +50,52 @@ use crate::workers::install_snapshot::{Installer, Job};
 
 const LOCAL: MemberId = MemberId(1);
 const REMOTE: MemberId = MemberId(2);
-/// More turns than any body needs.
+/// More polls than any input needs.
 const TURNS_MAX: usize = 1 << 20;
 
-/// What became of the body.
+/// The result of processing a body.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Outcome {
-    /// Its message says no.
+    /// The header message was rejected.
     NotTaken(SnapshotRejection),
-    /// It was cut off, or the disk refused it, or its store is not what its message says.
+    /// The body was truncated, the disk failed, or the store does not match the header.
     Refused(String),
-    /// A store with so many rows waits.
+    /// The store was staged.
     Staged {
-        /// Rows.
         rows: usize,
     },
 }
 
-/// What goes wrong besides.
+/// The failure to inject.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Trouble {
     Nothing,
     /// The connection is lost before the end.
     Cut,
-    /// A sync fails at the end of the file.
+    /// The final fsync of the received file fails.
     Spool,
-    /// A sync fails when the store is made.
+    /// An fsync fails while the store is staged.
     Stage,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Plan {
     trouble: Trouble,
-    /// Bytes that come at once.
+    /// The chunk size in bytes.
     step: usize,
 }
 
-/// What the first byte chooses, and the others.
+/// Splits the input into the plan that its first byte encodes, and the body.
 fn planned(input: &[u8]) -> (Plan, &[u8]) {
     let (first, rest) = input.split_first().unwrap_or((&0, &[]));
     let trouble = [Trouble::Nothing, Trouble::Cut, Trouble::Spool, Trouble::Stage][usize::from(first % 4)];
     (Plan { trouble, step: 16 + usize::from(first / 4) * 64 }, rest)
 }
 
-/// Takes the bytes for a body, and answers for them as they are.
+/// Processes the input as a snapshot body, and returns the outcome for the unmodified bytes.
 ///
 /// # Panics
-/// If one of the promises above is broken: then there is a bug.
+/// If one of the invariants above is violated.
 #[must_use]
 pub fn receive(input: &[u8]) -> Outcome {
     let (plan, body) = planned(input);
@@ -99,7 +104,7 @@ pub fn receive(input: &[u8]) -> Outcome {
     outcome
 }
 
-/// A body of these bytes as a database, as far as they can be one, behind a message that fits it.
+/// Builds a snapshot body: the bytes as a database with valid meta pages, after a matching header.
 #[must_use]
 pub fn body(database: &[u8]) -> Vec<u8> {
     let sealed = bbolt::fuzz::sealed(database, 4096);
@@ -114,7 +119,7 @@ fn fitting(bytes: &[u8]) -> Vec<u8> {
     body(&database)
 }
 
-/// Where a store stands, by the way that a start would find it out.
+/// A database's log position and configuration, determined by loading it as at startup.
 pub(crate) fn described(database: &[u8]) -> Option<Snapshot> {
     snapshot_of(tables(database)?)
 }
@@ -125,7 +130,7 @@ fn snapshot_of(tables: Tables) -> Option<Snapshot> {
     Some(Snapshot { mark: LogPosition::new(applied.index, applied.term), configuration })
 }
 
-/// What the format's own reader finds.
+/// The rows that the bbolt reader finds in a database.
 fn tables(database: &[u8]) -> Option<Tables> {
     let bucket_of = |name: &Bytes| Bucket::ALL.into_iter().find(|bucket| bucket.name().as_bytes() == name.as_ref());
     let mut tables = Tables::new();
@@ -140,7 +145,7 @@ fn rules() -> LeaseSettings {
     LeaseSettings::new(Duration::from_millis(100), 10)
 }
 
-/// The message of a body that comes in such steps, and what is behind it.
+/// Parses the header of a body that arrives in chunks of `step` bytes. Returns it and the rest of the body.
 fn opened(body: &[u8], step: usize) -> Result<(SnapshotHead, Bytes), SnapshotRejection> {
     let directory = Directory::new(1, LOCAL);
     let mut head = Head::default();
@@ -168,7 +173,7 @@ fn take(body: &[u8], plan: Plan) -> Outcome {
     judge(&world, (mark, plan), result, || tables(&database))
 }
 
-/// Looks at what is left in `world` after a store with the rows `sent` came to `result`.
+/// Checks the files left in `world` after a snapshot with the rows `sent` ended in `result`.
 fn judge(
     world: &World,
     (mark, plan): (LogPosition, Plan),
@@ -191,7 +196,7 @@ fn judge(
         }
         Err(why) => {
             assert_eq!(member, ["snap"], "nothing is left of it: {why}");
-            // What a failing disk keeps has a name that the next start removes.
+            // After a disk failure, only temporary files may remain. The next start removes them.
             let is_passing =
                 |name: &OsString| plan.trouble == Trouble::Stage && name.as_encoded_bytes().starts_with(b"tmp.");
             assert!(snap.iter().all(is_passing), "{snap:?} is left of it: {why}");
@@ -200,7 +205,7 @@ fn judge(
     }
 }
 
-/// A member's directory, and those who write there.
+/// A member's data directory and store, in memory.
 struct World {
     disk: MemoryDisk,
     places: MemberPaths,
@@ -220,7 +225,7 @@ impl World {
         ready(self.disk.list(directory)).expect("a disk in memory")
     }
 
-    /// The way that a body goes: the receiver, then the installer, each as a task of its own.
+    /// Passes a body through the receiver and then the installer, each running as its own task.
     fn receive(&self, announced: SnapshotHead, sent: (&Bytes, Format), plan: Plan) -> Result<(), String> {
         let (receiver, receiver_handle) = receiver(self.disk.clone(), &self.places.snap());
         let (jobs, todo) = mpsc::channel(1);
@@ -281,7 +286,7 @@ impl World {
     }
 }
 
-/// Does the work while others do theirs, and lets them come to their end.
+/// Polls `work` to completion together with the background tasks, then lets those finish.
 fn alongside<T>(work: impl Future<Output = T>, mut others: Vec<Pin<Box<dyn Future<Output = ()> + '_>>>) -> T {
     let context = &mut Context::from_waker(Waker::noop());
     let mut result = None;
@@ -302,7 +307,8 @@ fn alongside<T>(work: impl Future<Output = T>, mut others: Vec<Pin<Box<dyn Futur
     result.expect("it comes to an end")
 }
 
-/// A store in memory whose copies have a name on the disk, and go there when they are detached.
+/// An in-memory backend whose copies have a placeholder file on the disk. `detach` renames the file and records the
+/// rows.
 #[derive(Clone)]
 struct Shelf {
     memory: MemoryBackend,

@@ -1,6 +1,7 @@
-//! A snapshot that another member sends, as far as its store: the message at the head of the body, and whether the store behind it is taken.
+//! Parses and validates the Raft message at the start of an incoming snapshot's body.
 //!
-//! Nothing is set aside for what was only announced. What the receiver can refuse, it refuses before it takes the store; etcd does so after it, in the same words.
+//! No memory is allocated based on a declared length. Where possible, a snapshot is rejected before its store is
+//! received. etcd rejects it afterwards, with the same messages.
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use detcd_core::ids::MemberId;
@@ -10,36 +11,34 @@ use detcd_proto::raftpb;
 use super::codec::{self, Envelope, Received};
 use super::{Directory, PeerStatus, SnapshotRefused, limits};
 
-/// Bytes of the message's length.
+/// The size of the message's length prefix.
 const LENGTH_BYTES: usize = 8;
 
-/// Why the store is not taken.
+/// Why a snapshot's header is rejected.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum SnapshotRejection {
-    /// Not the message that it must begin with.
+    /// The body does not start with a valid message.
     Head(String),
-    /// A message, but of another kind.
+    /// The message is not a `MsgSnap`.
     Kind,
-    /// A snapshot of nothing: the connection ends.
+    /// The message has no snapshot. The connection is closed.
     Nothing,
-    /// It is for another member.
+    /// It is addressed to another member.
     ForAnother,
-    /// This member does not want it.
+    /// This member refuses the snapshot.
     Member(SnapshotRefused),
 }
 
-/// The message of a snapshot whose store is taken.
+/// The header of an accepted snapshot.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct SnapshotHead {
-    /// Its sender.
     pub from: MemberId,
-    /// The message.
     pub message: Message,
-    /// Where the store stands.
+    /// The snapshot's log position and configuration.
     pub snapshot: Snapshot,
 }
 
-/// The beginning of a body, as far as it is there.
+/// Buffers the start of a body until the header message is complete.
 #[derive(Debug, Default)]
 pub struct Head {
     length: Option<usize>,
@@ -47,21 +46,21 @@ pub struct Head {
 }
 
 impl Head {
-    /// Adds bytes.
+    /// Appends received bytes.
     pub fn feed(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// Bytes that are set aside.
+    /// The allocated size of the buffer.
     #[must_use]
     pub fn capacity(&self) -> usize {
         self.bytes.capacity()
     }
 
-    /// The message, once all of it is there.
+    /// Returns the message once it is complete.
     ///
     /// # Errors
-    /// It is none, or longer than any.
+    /// The message is malformed or exceeds the frame limit.
     pub fn read(&mut self) -> Result<Option<raftpb::Message>, SnapshotRejection> {
         let length = match self.length {
             Some(length) => length,
@@ -80,20 +79,20 @@ impl Head {
         parsed.map(Some).map_err(|error| SnapshotRejection::Head(format!("proto: {error}")))
     }
 
-    /// What it means that the body ends here, before the message did.
+    /// The error for a body that ends before the message is complete.
     #[must_use]
     pub fn ended(&self) -> SnapshotRejection {
         let is_empty = self.length.is_none() && self.bytes.is_empty();
         SnapshotRejection::Head(if is_empty { "EOF" } else { "unexpected EOF" }.to_owned())
     }
 
-    /// The connection was lost.
+    /// The error for a lost connection.
     #[must_use]
     pub fn lost() -> SnapshotRejection {
         SnapshotRejection::Head("unexpected EOF".to_owned())
     }
 
-    /// What came behind the message already: the first bytes of the store.
+    /// The bytes received after the message, which are the start of the store.
     #[must_use]
     pub fn into_rest(self) -> Bytes {
         // A slice would keep the whole header allocated.
@@ -101,10 +100,10 @@ impl Head {
     }
 }
 
-/// Whether the store of this message is taken.
+/// Validates the header message, which decides whether the store is received.
 ///
 /// # Errors
-/// It is not.
+/// The snapshot is rejected.
 pub fn accept(directory: &Directory, wire: raftpb::Message) -> Result<SnapshotHead, SnapshotRejection> {
     if wire.r#type.unwrap_or_default() != i32::from(raftpb::MessageType::MsgSnap) {
         return Err(SnapshotRejection::Kind);

@@ -1,6 +1,7 @@
-//! A store that another member sends, on its way to the disk: written under a temporary name, synced as it grows, whole or gone.
+//! Writes an incoming snapshot to a temporary file, syncing as it grows. An incomplete file is removed.
 //!
-//! The length is known only at the end, so nothing is set aside for it; memory holds no more than what the queue does. One at a time. It owns a thread in production because its calls block.
+//! The length is known only at the end, so no space is preallocated. Memory use is bounded by the queue. One snapshot
+//! is received at a time. In production the receiver has its own thread, because its calls block.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,17 +14,17 @@ use super::{SentStore, limits};
 use crate::disk::{Access, Disk, File};
 use crate::fault::Fault;
 
-/// What is written between two syncs.
+/// Bytes written between two fsyncs.
 const SYNC_BYTES: u64 = 8 << 20;
 
-/// The way to the receiver. Clones share it.
+/// Starts transfers on the receiver. Clones share it.
 #[derive(Clone, Debug)]
 pub struct SnapshotReceiverHandle {
     jobs: mpsc::Sender<Job>,
     turn: Arc<Semaphore>,
 }
 
-/// The task that writes.
+/// The task that writes snapshot files.
 #[derive(Debug)]
 pub struct SnapshotReceiver<D> {
     disk: D,
@@ -32,11 +33,11 @@ pub struct SnapshotReceiver<D> {
     count: u64,
 }
 
-/// Nobody else is served while somebody holds it.
+/// No other snapshot is received while this is held.
 #[derive(Debug)]
 pub struct Turn(#[expect(dead_code, reason = "held, not read")] OwnedSemaphorePermit);
 
-/// A file that is not whole yet; dropped, it is gone.
+/// A snapshot file that is being written. Dropping it removes the file.
 #[derive(Debug)]
 pub struct ReceivingFile {
     parts: mpsc::Sender<Part>,
@@ -44,13 +45,12 @@ pub struct ReceivingFile {
     turn: Turn,
 }
 
-/// Why there is no file.
+/// Why a snapshot file could not be written.
 #[derive(Debug, thiserror::Error)]
 pub enum ReceiveError {
-    /// The disk refused it.
+    /// A disk operation failed.
     #[error(transparent)]
     Failed(#[from] Fault),
-    /// The member is stopping.
     #[error("the member is stopping")]
     Stopping,
 }
@@ -68,7 +68,7 @@ enum Part {
     End,
 }
 
-/// Makes a receiver that writes to `directory`, and the way to it.
+/// Creates a receiver that writes to `directory`, and its handle.
 pub fn receiver<D: Disk>(disk: D, directory: &Path) -> (SnapshotReceiver<D>, SnapshotReceiverHandle) {
     let (sender, jobs) = mpsc::channel(1);
     let receiver = SnapshotReceiver { disk, directory: directory.to_owned(), jobs, count: 0 };
@@ -76,7 +76,7 @@ pub fn receiver<D: Disk>(disk: D, directory: &Path) -> (SnapshotReceiver<D>, Sna
 }
 
 impl SnapshotReceiverHandle {
-    /// Begins a file for the store as of `index`; `None` while another is under way, or if the member is stopping.
+    /// Starts a file for the snapshot at `index`. `None` if another transfer is in progress or the member is stopping.
     #[must_use]
     pub fn begin(&self, index: Index) -> Option<ReceivingFile> {
         let turn = self.take_turn()?;
@@ -86,7 +86,7 @@ impl SnapshotReceiverHandle {
         Some(ReceivingFile { parts, done: is_done, turn })
     }
 
-    /// Makes the way for a store that comes as rows and needs no file; `None` while another is under way.
+    /// Starts a row stream transfer, which needs no file. `None` if another transfer is in progress.
     #[must_use]
     pub fn begin_rows(&self) -> Option<(mpsc::Sender<Bytes>, SentStore, Turn)> {
         let turn = self.take_turn()?;
@@ -100,24 +100,24 @@ impl SnapshotReceiverHandle {
 }
 
 impl ReceivingFile {
-    /// Adds bytes; waits while too many are on their way to the disk.
+    /// Queues bytes for the disk, waiting while the queue is full.
     ///
     /// # Errors
-    /// The disk refused them or those before.
+    /// This write or an earlier one failed.
     pub async fn write(&mut self, bytes: Bytes) -> Result<(), ReceiveError> {
         if self.parts.send(Part::Bytes(bytes)).await.is_ok() {
             return Ok(());
         }
-        // It ends early only with a fault.
+        // The writer stops early only on a fault.
         (&mut self.done).await.map_err(|_| ReceiveError::Stopping)?.map(drop).map_err(ReceiveError::from)
     }
 
-    /// Waits until all of it is durable, its name as well. No other is begun while the turn is held.
+    /// Waits until the file and its directory entry are durable. No other transfer starts while the permit is held.
     ///
     /// # Errors
-    /// The disk refused it.
+    /// A disk operation failed.
     pub async fn finish(self) -> Result<(PathBuf, Turn), ReceiveError> {
-        // If it is gone, it says why.
+        // If the writer has stopped, its result has the reason.
         let _ = self.parts.send(Part::End).await;
         let path = self.done.await.map_err(|_| ReceiveError::Stopping)??;
         Ok((path, self.turn))
@@ -125,7 +125,7 @@ impl ReceivingFile {
 }
 
 impl<D: Disk> SnapshotReceiver<D> {
-    /// Works until nobody can ask any more.
+    /// Runs until all handles are dropped.
     pub async fn run(mut self) {
         while let Some(Job { index, parts, done }) = self.jobs.recv().await {
             self.count += 1;
@@ -145,9 +145,9 @@ impl<D: Disk> SnapshotReceiver<D> {
         }
     }
 
-    /// Writes what comes. Answers whether it came to its end.
+    /// Writes the chunks to `path`. Returns whether the end marker arrived.
     async fn write(&self, path: &Path, mut parts: mpsc::Receiver<Part>) -> Result<bool, Fault> {
-        // An earlier life may have left one of this name.
+        // A previous process may have left a file with this name.
         let file = self.disk.open(path, Access::WriteOrCreate).await.map_err(Fault::disk("create", path))?;
         file.set_size(0).await.map_err(Fault::disk("empty", path))?;
         let (mut size, mut synced) = (0, 0);
@@ -216,7 +216,7 @@ mod tests {
         drop(cut);
         disk.fail_syncs(1);
         let refused = loop {
-            // The turn is free at once, the writer a moment later.
+            // The permit is released immediately, but the writer becomes free slightly later.
             tokio::task::yield_now().await;
             if let Some(incoming) = receiver_handle.begin(Index(1)) {
                 break incoming;

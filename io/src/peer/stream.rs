@@ -1,9 +1,9 @@
-//! The two streams that members keep open: bytes in, messages out, however the bytes are cut; and the other way round.
+//! Framing for the two long-lived streams between members. The decoder accepts input split at any byte.
 //!
-//! One stream carries appends ([`msgappv2`]), the other everything, each message behind its length as 8 bytes, big endian. The state is that of one connection: a new connection
-//! begins anew.
+//! One stream carries appends ([`msgappv2`]). The other carries any message, each with an 8-byte big-endian length
+//! prefix. State is per connection and resets on reconnect.
 //!
-//! Nothing is set aside for what was only announced: a buffer grows with what has arrived.
+//! Buffers grow with the bytes received, never with a declared length.
 
 use bytes::{Buf as _, BytesMut};
 use detcd_core::ids::MemberId;
@@ -16,39 +16,38 @@ use super::msgappv2::{self, put_sized};
 /// A connection releases a buffer that has held more than this, instead of reusing it.
 pub const BUFFER_BYTES_KEPT: usize = 2 << 20;
 
-/// Which of the two.
+/// The type of a stream.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum Kind {
     /// Appends only.
     Appends,
-    /// Everything; appends only while the other is not open.
+    /// All message types. It carries appends only while the append stream is not open.
     Messages,
 }
 
-/// The writing end of one connection.
+/// Encodes the messages of one connection.
 #[derive(Clone, Debug)]
 pub struct Encoder {
     from: MemberId,
     to: MemberId,
-    /// On the stream of appends.
+    /// Set on the append stream.
     appends: Option<msgappv2::Encoder>,
 }
 
-/// The reading end of one connection.
+/// Decodes the messages of one connection.
 #[derive(Clone, Debug)]
 pub struct Decoder {
     buffer: BytesMut,
     /// The most that `buffer` has held since it was allocated.
     peak_bytes: usize,
-    /// On the stream of appends.
+    /// Set on the append stream.
     appends: Option<msgappv2::Decoder>,
 }
 
 impl Kind {
-    /// Both.
     pub const ALL: [Self; 2] = [Self::Appends, Self::Messages];
 
-    /// Where the stream is asked for; the asking member's id follows.
+    /// The URL path prefix of the stream. The requesting member's ID follows it.
     #[must_use]
     pub const fn path(self) -> &'static str {
         match self {
@@ -59,16 +58,16 @@ impl Kind {
 }
 
 impl Encoder {
-    /// For what `from`, this member, sends to `to`.
+    /// Creates an encoder for the stream from this member, `from`, to `to`.
     #[must_use]
     pub fn new(kind: Kind, from: MemberId, to: MemberId) -> Self {
         Self { from, to, appends: (kind == Kind::Appends).then(msgappv2::Encoder::default) }
     }
 
-    /// Appends the bytes of a message.
+    /// Appends an encoded message to `out`.
     ///
     /// # Panics
-    /// On the stream of appends, if it is none.
+    /// If this is the append stream and the message is not an append.
     pub fn put(&mut self, message: &Message, out: &mut BytesMut) {
         match &mut self.appends {
             Some(encoder) => encoder.put(self.from, self.to, message, out),
@@ -76,7 +75,7 @@ impl Encoder {
         }
     }
 
-    /// Appends a sign of life.
+    /// Appends a keepalive to `out`.
     pub fn heartbeat(&self, out: &mut BytesMut) {
         match &self.appends {
             Some(_) => msgappv2::Encoder::heartbeat(out),
@@ -86,14 +85,14 @@ impl Encoder {
 }
 
 impl Decoder {
-    /// For what `remote` sends to this member, `local`.
+    /// Creates a decoder for the stream from `remote` to this member, `local`.
     #[must_use]
     pub fn new(kind: Kind, remote: MemberId, local: MemberId) -> Self {
         let appends = (kind == Kind::Appends).then(|| msgappv2::Decoder::new(remote, local));
         Self { buffer: BytesMut::new(), peak_bytes: 0, appends }
     }
 
-    /// Takes bytes that arrived. Everything that they complete is to be read before more is fed.
+    /// Appends received bytes. The caller must read all complete messages before feeding more.
     pub fn feed(&mut self, bytes: &[u8]) {
         if BUFFER_BYTES_KEPT < self.peak_bytes && self.buffer.len() < self.peak_bytes / 2 {
             (self.buffer, self.peak_bytes) = (BytesMut::from(&self.buffer[..]), 0);
@@ -102,10 +101,10 @@ impl Decoder {
         self.peak_bytes = self.peak_bytes.max(self.buffer.len());
     }
 
-    /// The next thing that was said, if it has arrived whole.
+    /// Returns the next message, if it is complete.
     ///
     /// # Errors
-    /// No member sends such bytes. Nothing that follows can be read.
+    /// The input is malformed. The rest of the stream cannot be decoded.
     pub fn read(&mut self) -> Result<Option<Received>, Malformed> {
         match &mut self.appends {
             Some(decoder) => decoder.read(&mut self.buffer),
@@ -116,20 +115,20 @@ impl Decoder {
         }
     }
 
-    /// The bytes of the message that has arrived in part.
+    /// The memory held by a partially received message.
     #[must_use]
     pub fn buffered_bytes(&self) -> usize {
         self.buffer.len() + self.appends.as_ref().map_or(0, msgappv2::Decoder::buffered_bytes)
     }
 
-    /// Bytes that are set aside.
+    /// The allocated size of the buffer.
     #[must_use]
     pub fn capacity(&self) -> usize {
         self.buffer.capacity()
     }
 }
 
-/// Takes what stands behind its length from the front of `buffer`, if it is all there.
+/// Consumes a length-prefixed frame from `buffer`, if it is complete.
 pub(super) fn take_sized(buffer: &mut BytesMut, most: usize) -> Result<Option<BytesMut>, Malformed> {
     let Some(head) = buffer.first_chunk::<8>() else { return Ok(None) };
     let found = u64::from_be_bytes(*head);

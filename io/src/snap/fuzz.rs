@@ -1,8 +1,12 @@
-//! What the fuzzer calls, and the stable tests too: any bytes as a `.snap` file.
+//! Fuzz target that reads arbitrary bytes as a `.snap` file. The regular tests call it too.
 //!
-//! The invariants it checks, whatever the bytes: reading ends, without a panic, in a snapshot or a named damage; a snapshot that was read is the same when it is
-//! written and read again; a start takes the newest file that checks out, sets a broken one aside with all its bytes, and does nothing of it twice. The bytes are tried as they are and
-//! then as the content of a file whose checksum fits.
+//! It checks these invariants for any input:
+//!
+//! - Decoding terminates without a panic, in a snapshot or a typed error.
+//! - A decoded snapshot round-trips.
+//! - Startup uses the newest valid file, renames a corrupt one without changing its bytes, and is idempotent.
+//!
+//! The input is tried as is, and then as the payload of a file with a valid checksum.
 
 use std::path::Path;
 
@@ -17,10 +21,10 @@ use super::{Damage, Snapshot, decode, encode, file_name, newest, save};
 use crate::disk::{Disk, MemoryDisk};
 use crate::wal::fuzz::ready;
 
-/// Takes the bytes for a `.snap` file, and answers for them as they are.
+/// Reads the input as a `.snap` file, and returns the result for the unmodified bytes.
 ///
 /// # Panics
-/// If one of the promises above is broken: then there is a bug.
+/// If one of the invariants above is violated.
 pub fn read(bytes: &[u8]) -> Result<Snapshot, Damage> {
     let outcome = check(bytes.to_vec());
     let whole = snappb::Snapshot { crc: Some(crc32c(bytes)), data: Some(Bytes::copy_from_slice(bytes)) };

@@ -1,7 +1,8 @@
-//! The membership as the JSON of etcd's old store: the payload of a `.snap` file, read by etcd 3.6 after a downgrade.
+//! Encodes the membership as the JSON of etcd's v2 store. This is the payload of a `.snap` file, which etcd 3.6 reads
+//! after a downgrade.
 //!
-//! The invariant is the exact shape: the tree, the history of the steps that would have made it, and the counters, with Go's order of
-//! fields and its escapes. The tree is made anew each time from what the members are now.
+//! Invariant: the output has exactly etcd's shape: the node tree, the event history that would have built it, and the
+//! counters, with Go's field order and escaping. The tree is rebuilt from the current membership each time.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +16,7 @@ const NEVER: &str = "0001-01-01T00:00:00Z";
 const HISTORY_CAPACITY: usize = 1000;
 const STORE_VERSION: u64 = 2;
 
-/// The JSON of a membership.
+/// Encodes a membership as v2 store JSON.
 #[must_use]
 pub fn json(membership: &Membership) -> Vec<u8> {
     let steps = steps(membership);
@@ -35,7 +36,7 @@ pub fn json(membership: &Membership) -> Vec<u8> {
         watcher_hub: WatcherHub { event_history: history },
         current_index: steps.len() as u64,
         stats: Stats {
-            // The one look for a version that is not there yet.
+            // etcd's one lookup of the version, before it is set.
             gets_fail: 1,
             sets_success: count(Action::Set),
             create_success: count(Action::Create),
@@ -53,7 +54,7 @@ enum Action {
     Set,
 }
 
-/// One change of the old store.
+/// One write to the v2 store.
 struct Step {
     action: Action,
     path: String,
@@ -116,7 +117,7 @@ struct Node {
     modified_index: u64,
     expire_time: &'static str,
     value: String,
-    /// Absent for a value.
+    /// `None` for a leaf.
     children: Option<BTreeMap<String, Self>>,
 }
 
@@ -130,7 +131,7 @@ impl Node {
         Self { path, created_index: index, modified_index: index, expire_time: NEVER, value, children: None }
     }
 
-    /// The child of that name, made if it is not there: a value if there is one, a directory otherwise.
+    /// Returns the named child, creating it if needed: a leaf if `value` is set, otherwise a directory.
     fn child(&mut self, name: &str, index: u64, value: Option<String>) -> &mut Self {
         let separator = if self.path.ends_with('/') { "" } else { "/" };
         let path = format!("{}{separator}{name}", self.path);
@@ -141,7 +142,7 @@ impl Node {
         })
     }
 
-    /// Puts the value of a step in its place, with the directories above it.
+    /// Inserts a step's value, creating its parent directories.
     fn insert(&mut self, step: &Step, index: u64) {
         let (above, name) = step.path.rsplit_once('/').expect("paths are absolute");
         let mut node = self;
@@ -184,7 +185,7 @@ impl History {
         Self { queue, start_index: 0, last_index: 0 }
     }
 
-    /// A ring: the newest events replace the oldest.
+    /// Appends to the ring buffer, overwriting the oldest event when it is full.
     fn push(&mut self, event: Event) {
         let queue = &mut self.queue;
         self.last_index = event.node.modified_index;
@@ -221,7 +222,7 @@ impl Event {
     }
 }
 
-/// Go's counters, of which only three are not zero.
+/// The v2 store's counters. Only three are non-zero.
 #[derive(Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Stats {

@@ -1,14 +1,14 @@
-//! What commands are called where they are counted: etcd's names for the internal requests, and the operations inside one.
+//! Classifies commands for metrics: etcd's names for the internal requests, and the operations within a request.
 
 use detcd_core::command::{AuthCommand, Command};
 use detcd_core::reply::{OpReply, Reply, TxnReply};
 
 use crate::codec::entry::Field;
 
-/// Declares the kinds of commands and their names.
+/// Declares the command types and their names.
 macro_rules! ops {
     ($($name:ident),* $(,)?) => {
-        /// A kind of command, as a place in a table.
+        /// A command type, usable as an array index.
         #[derive(Clone, Copy, Debug, Eq, PartialEq)]
         #[expect(missing_docs, reason = "the names are the requests'")]
         pub enum Op { $($name),* }
@@ -26,7 +26,8 @@ ops! {
 }
 
 impl Op {
-    /// The kind of a command, and how many ranges come ahead of it: a lone put or delete reads what it replaces if it has to.
+    /// A command's type, and the number of range reads that precede it: a standalone put or delete may read the
+    /// previous value.
     pub(crate) fn of(command: &Command) -> (Self, u64) {
         match command {
             Command::Put(put) => (Self::Put, u64::from(put.prev_kv || put.ignore_value || put.ignore_lease)),
@@ -104,19 +105,16 @@ impl From<Field> for Op {
     }
 }
 
-/// How many operations of a kind ran.
+/// The number of executed operations, by type.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Operations {
-    /// Ranges.
     pub ranges: u64,
-    /// Puts.
     pub puts: u64,
-    /// Range deletes.
     pub deletes: u64,
 }
 
 impl Operations {
-    /// Those that `reply` tells of.
+    /// Counts the operations in `reply`.
     #[must_use]
     pub fn of_reply(reply: &Reply) -> Self {
         match reply {
@@ -134,7 +132,7 @@ impl Operations {
         }
     }
 
-    /// Those that ran in a transaction, and in those inside it. They are as deep as a message can be.
+    /// Counts the operations in a transaction, recursively. The depth is limited by the message decoder.
     #[must_use]
     pub fn of_txn(reply: &TxnReply) -> Self {
         let mut all = Self::default();
@@ -155,7 +153,7 @@ impl Operations {
         all
     }
 
-    /// All of them.
+    /// The total over all types.
     #[must_use]
     pub const fn sum(self) -> u64 {
         self.ranges + self.puts + self.deletes

@@ -1,4 +1,4 @@
-//! What took too long to apply or to read: it is counted, and the log tells what was asked.
+//! Counts slow applies and reads, and logs a summary of each request.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -9,31 +9,30 @@ use detcd_core::apply::{Outcome, Write};
 use super::add;
 use super::ops::{self, Op};
 
-/// Bytes of a client's text that are told.
+/// The most bytes of client data that are logged.
 const EXCERPT_BYTES: usize = 128;
 
 /// Requests that took longer than expected.
 #[derive(Debug)]
 pub struct SlowApplies {
-    /// How many there were.
     pub count: AtomicU64,
     expected_nanos: AtomicU64,
 }
 
 impl Default for SlowApplies {
-    /// Expects what etcd does if nobody says otherwise.
+    /// Uses etcd's default threshold of 100 ms.
     fn default() -> Self {
         Self { count: AtomicU64::new(0), expected_nanos: AtomicU64::new(100_000_000) }
     }
 }
 
 impl SlowApplies {
-    /// From now on, what takes longer than this is slow (`--warning-apply-duration`).
+    /// Sets the duration above which a request is slow (`--warning-apply-duration`).
     pub fn expect(&self, expected: Duration) {
         self.expected_nanos.store(u64::try_from(expected.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// A request was read for or applied in so long. `request` says what it was, if that is told.
+    /// Counts and logs a read or apply if it exceeded the threshold. `request` describes it, and is called only then.
     pub fn look_at(&self, took: Duration, request: impl FnOnce() -> String) {
         let expected = Duration::from_nanos(self.expected_nanos.load(Ordering::Relaxed));
         if took > expected {
@@ -44,7 +43,7 @@ impl SlowApplies {
     }
 }
 
-/// A command, by its kind and the first key that it changed.
+/// Describes a command by its type and the first key that it changed.
 pub(super) fn applied(op: Op, outcome: &Outcome) -> String {
     let key = |write: &Write| match write {
         Write::Row { kv, .. } => Some(kv.key.clone()),
@@ -61,13 +60,13 @@ pub(super) fn applied(op: Op, outcome: &Outcome) -> String {
     }
 }
 
-/// A range, by its ends.
+/// Describes a range read by its bounds.
 #[must_use]
 pub fn range(key: &Bytes, range_end: &Bytes) -> String {
     format!("read-only range from \"{}\" to \"{}\"", excerpt(key), excerpt(range_end))
 }
 
-/// What a client wrote, cut short and escaped, for the log.
+/// Truncates and escapes client data for the server log.
 #[must_use]
 pub fn excerpt(text: &[u8]) -> String {
     let end = if text.len() > EXCERPT_BYTES { "…" } else { "" };

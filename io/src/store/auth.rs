@@ -1,4 +1,4 @@
-//! Rows of the tables `auth`, `authUsers` and `authRoles`, in etcd's bytes.
+//! Encodes and decodes the rows of the buckets `auth`, `authUsers` and `authRoles`, in etcd's format.
 
 use std::ops::Bound;
 
@@ -13,7 +13,7 @@ use super::backend::{Backend, Slice, Visit};
 use super::buckets::{self, Bucket};
 use crate::fault::Fault;
 
-/// The row that a change leaves, if it is stored; without a value it is gone.
+/// Encodes a write as a row. A row without a value is a deletion. `None` if the write is not persisted.
 #[must_use]
 pub fn row(write: &AuthWrite) -> Option<(Bucket, Bytes, Option<Bytes>)> {
     let key = |name: &str| Bytes::copy_from_slice(name.as_bytes());
@@ -34,10 +34,10 @@ pub fn row(write: &AuthWrite) -> Option<(Bucket, Bytes, Option<Bytes>)> {
     })
 }
 
-/// What a row says; the other way round.
+/// Decodes a row.
 ///
 /// # Errors
-/// What is wrong with it.
+/// A description of why the row is invalid.
 pub fn parse(bucket: Bucket, key: &[u8], value: &[u8]) -> Result<AuthWrite, String> {
     match (bucket, key) {
         (Bucket::Auth, buckets::AUTH_ENABLED) => Ok(AuthWrite::Enabled(value == [1])),
@@ -57,7 +57,7 @@ pub fn parse(bucket: Bucket, key: &[u8], value: &[u8]) -> Result<AuthWrite, Stri
     }
 }
 
-/// Reads the store of a member that starts.
+/// Loads the auth store at startup.
 pub(super) fn load<B: Backend>(backend: &B) -> Result<AuthStore, Fault> {
     let (mut store, mut broken) = (AuthStore::default(), None);
     for bucket in [Bucket::Auth, Bucket::AuthUsers, Bucket::AuthRoles] {
@@ -128,7 +128,7 @@ mod tests {
             (AuthWrite::Enabled(true), &[1][..]),
             (AuthWrite::Enabled(false), &[0]),
             (AuthWrite::Revision(7), &[0, 0, 0, 0, 0, 0, 0, 7]),
-            // Options that say no are there all the same: etcd's rows have them.
+            // As in etcd, the options are encoded even if `no_password` is false.
             (AuthWrite::User(user), b"\x0a\x01u\x12\x02$2\x1a\x01r\x22\x00"),
             (AuthWrite::User(User { name: "u".into(), ..User::default() }), b"\x0a\x01u"),
             (

@@ -1,8 +1,9 @@
-//! The small trait under the store: read, scan, commit a batch, tell the size.
+//! The storage backend trait: get, scan, commit a batch, and report the size.
 //!
-//! Two implementations stand under the same overlay and batching: LMDB in production, a crashing one in the simulator. A batch is one transaction:
-//! its rows, its table changes and the applied index become durable together or not at all. Reads see the last committed batch; a scan
-//! sees one point for its whole length, so callers keep scans short and reopen at a pinned revision.
+//! Two implementations share the same overlay and batching: LMDB in production, and a crash-injecting one in the
+//! simulator. A batch is one transaction: its rows, its table changes and the applied index become durable atomically.
+//! Reads see the last committed batch. A scan sees one consistent view for its whole duration, so callers keep scans
+//! short and resume at a pinned revision.
 
 use std::future::Future;
 use std::ops::Bound;
@@ -14,21 +15,21 @@ use super::batch::Batch;
 use super::buckets::Bucket;
 use crate::fault::Fault;
 
-/// What a commit came to. A failure that is not about room is a [`Fault`]: the member stops.
+/// The result of a commit. Any failure other than a full disk is a [`Fault`] and stops the member.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Committed {
     /// The batch is durable.
     Done,
-    /// The disk is full. Nothing of the batch was kept, the file is as it was before; the same batch may be tried again.
+    /// The disk is full. The store is unchanged, and the same batch may be retried.
     NoRoom,
 }
 
-/// How large the store is, in bytes.
+/// The size of the store, in bytes.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Size {
-    /// Pages ever allocated in the file: what etcd calls dbSize.
+    /// All pages ever allocated in the file: etcd's dbSize.
     pub allocated: u64,
-    /// Allocated pages that hold live data: what etcd calls dbSizeInUse.
+    /// Allocated pages that hold live data: etcd's dbSizeInUse.
     pub in_use: u64,
 }
 
@@ -52,63 +53,56 @@ impl Size {
     }
 }
 
-/// A part of one table, in key order.
+/// A key range in one bucket.
 #[derive(Clone, Copy, Debug)]
 pub struct Slice<'a> {
-    /// The table.
     pub bucket: Bucket,
-    /// The first key.
     pub start: Bound<&'a [u8]>,
-    /// The last key.
     pub end: Bound<&'a [u8]>,
 }
 
-/// Whether a scan goes on.
+/// Whether a scan continues.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Visit {
-    /// Show me the next row.
     More,
-    /// That is enough.
     Enough,
 }
 
-/// A row as it stands in its table. Without a value it is removed.
+/// An encoded row of a bucket.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct RawRow {
-    /// The table.
     pub bucket: Bucket,
-    /// Its key there.
     pub key: Bytes,
-    /// Its value.
+    /// `None` deletes the row.
     pub value: Option<Bytes>,
 }
 
-/// What is left of stores that were replaced.
+/// The progress of reclaiming the disk space of replaced stores.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Release {
-    /// Nothing.
+    /// Nothing is left to reclaim.
     Done,
-    /// More of the same.
+    /// More space is left to reclaim.
     More,
-    /// One that is still read.
+    /// A replaced store still has readers.
     Read,
 }
 
-/// A store as it was at one moment, however long it is read.
+/// A consistent point-in-time view of a store.
 pub trait Frozen: Send + 'static {
-    /// Shows the rows of `slice` in key order until `visit` has enough.
+    /// Visits the rows of `slice` in key order until `visit` stops the scan.
     fn scan(&self, slice: Slice<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault>;
 }
 
-/// A transactional ordered store of a few tables. Clones share one store.
+/// A transactional, ordered key-value store with a few buckets. Clones share one store.
 pub trait Backend: Clone + Send + Sync + 'static {
-    /// What [`Backend::freeze`] makes.
+    /// The view that [`Backend::freeze`] returns.
     type Frozen: Frozen;
 
-    /// The value under `key`, at the last committed batch.
+    /// The value of `key` as of the last committed batch.
     fn get(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Bytes>, Fault>;
 
-    /// Shows the rows of `slice` in key order, all from one point in time, until `visit` has enough.
+    /// Visits the rows of `slice` in key order, from one consistent view, until `visit` stops the scan.
     fn scan(&self, slice: Slice<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault>;
 
     /// Makes `batch` durable as one transaction.
@@ -139,31 +133,37 @@ pub trait Backend: Clone + Send + Sync + 'static {
     /// The size after the last commit.
     fn size(&self) -> impl Future<Output = Result<Size, Fault>> + Send;
 
-    /// The store as the last committed batch left it. Pages that change meanwhile are kept for it, so nobody holds one while waiting for a client, or without a bound for a peer.
+    /// Opens a view of the last committed batch. It prevents the reuse of pages that change later, so never hold it
+    /// while waiting for a client, or for a peer without a timeout.
     fn freeze(&self) -> Result<Self::Frozen, Fault>;
 
-    /// Puts rows as they are, as one durable transaction. Those of an empty store come fastest in the order of their keys.
+    /// Writes raw rows in one durable transaction. Loading an empty store is fastest in key order.
     fn load(&self, rows: &[RawRow]) -> impl Future<Output = Result<Committed, Fault>> + Send;
 
-    /// An empty store beside this one, for a copy that is to take its place. What is left of it after a crash is removed when the store is opened.
+    /// Creates an empty sibling store, for a copy that will replace this one. After a crash, opening the store removes
+    /// its leftovers.
     fn beside(&self) -> impl Future<Output = Result<Self, Fault>> + Send;
 
-    /// Puts `copy`, which [`Backend::beside`] made, in the place of this store, for all clones and for the next start. Nothing is committed meanwhile. After a crash
-    /// it is one or the other. After an error nobody knows which.
+    /// Replaces this store with `copy`, which [`Backend::beside`] created, for all clones and for the next start. No
+    /// commit may run concurrently. A crash leaves either the old store or the new one. After an error it is unknown
+    /// which.
     fn replace(&self, copy: Self) -> impl Future<Output = Result<(), Fault>> + Send;
 
-    /// Gives back a bit of the room of what was replaced, unless it is still read. To be called, with rests, until nothing is left.
+    /// Reclaims part of the disk space of a replaced store, unless it still has readers. Call it, with pauses, until
+    /// nothing is left.
     fn release(&self) -> impl Future<Output = Release> + Send {
         async { Release::Done }
     }
 
-    /// Gives the file of `copy`, which [`Backend::beside`] made, this name, durably. Renamed into the store's directory as `data.mdb`, it is the store of the next start.
+    /// Durably renames the file of `copy`, which [`Backend::beside`] created, to `to`. Once it is `data.mdb` in the
+    /// store's directory, the next start uses it.
     fn detach(&self, copy: &Self, to: &Path) -> impl Future<Output = Result<(), Fault>> + Send;
 
-    /// Goes on with `copy`, whose file has become the store's, for all clones. It does not block, and nothing is committed meanwhile.
+    /// Switches all clones to `copy`, whose file has already replaced the store's. Does not block. No commit may run
+    /// concurrently.
     fn switch_to(&self, copy: Self);
 
-    /// Removes a copy that is not wanted any more.
+    /// Removes a copy that is no longer needed.
     fn discard(&self, copy: Self) -> impl Future<Output = ()> + Send;
 }
 

@@ -1,7 +1,7 @@
-//! What one backend transaction carries: new revision rows, table changes, and the log index they reach.
+//! The contents of one backend transaction: new revision rows, table changes, and the applied index.
 //!
-//! Rows are kept as values, not as bytes: the hot path only pushes them, and the committer, on its own thread, encodes them. Rows come in
-//! ascending revision order, which is what lets the backend append.
+//! Rows are kept unencoded: the hot path only pushes them, and the committer encodes them on its own thread. They are
+//! in ascending revision order, which lets the backend append.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -16,13 +16,11 @@ use super::buckets::{self, Bucket, RevisionKey};
 /// One new row of bucket `key`.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Row {
-    /// Where in history.
     pub revision: Revision,
-    /// What happened there.
     pub change: Change,
 }
 
-/// What a row says about its key.
+/// The change that a row records for its key.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Change {
     /// This value was written.
@@ -105,7 +103,7 @@ impl<'a> IntoIterator for &'a Rows {
     }
 }
 
-/// The log position a batch brings the store to.
+/// The log position that the store has applied once a batch is committed.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Applied {
     /// The newest applied entry.
@@ -119,14 +117,14 @@ pub struct Applied {
 pub struct Batch {
     /// New rows of bucket `key`, in ascending revision order.
     pub rows: Rows,
-    /// Rows of bucket `key` that a compaction removes; the rows above come first.
+    /// Rows of bucket `key` that a compaction deletes. They are deleted after `rows` are inserted.
     pub dead: Vec<RevisionKey>,
-    /// Changes of the other buckets; `None` removes.
+    /// Changes to the other buckets. `None` deletes the key.
     pub tables: BTreeMap<(Bucket, Bytes), Option<Bytes>>,
-    /// What the store has applied once this batch is durable. Always written with the rows: a store that knows its index but not
-    /// its data, or the other way round, would lose or repeat entries after a crash (etcd 13766, 14685).
+    /// The applied position once this batch is durable. It is always written atomically with the rows: if either were
+    /// ahead of the other, a crash would lose or reapply entries (etcd issues 13766 and 14685).
     pub applied: Applied,
-    /// Bytes of keys and values in `rows`, for bounds.
+    /// Bytes of keys and values in `rows`, for the overlay's size limit.
     pub row_bytes: usize,
 }
 
@@ -163,7 +161,7 @@ impl Batch {
         self.rows.single.get(place)
     }
 
-    /// Every table change with the applied index and term among them: all that a backend writes besides the rows.
+    /// All table changes, including the applied index and term: everything that a backend writes besides the rows.
     pub fn table_changes(&self) -> impl Iterator<Item = (Bucket, &[u8], Option<Bytes>)> + '_ {
         let term =
             Some(Bytes::copy_from_slice(&self.applied.term.0.to_be_bytes())).filter(|_| self.applied.term.0 != 0);

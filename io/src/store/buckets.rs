@@ -1,7 +1,7 @@
-//! etcd's tables and the bytes of their keys and values.
+//! etcd's buckets, and the encoding of their keys and values.
 //!
-//! The names and encodings are etcd's, row for row, so that hashes over the same history are equal and a copy of the tables is an etcd database.
-//! Facts: `docs/format/store.md`.
+//! Names and encodings match etcd's row for row, so that the same history has the same hash and a copy of the buckets
+//! is an etcd database. See `docs/format/store.md`.
 
 use bytes::{Bytes, BytesMut};
 use detcd_core::alarm::Alarm;
@@ -14,7 +14,7 @@ use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, k
 
 use crate::codec::wire;
 
-/// What our tables take as a key.
+/// LMDB's maximum key length.
 pub(crate) const KEY_BYTES_MAX: usize = 511;
 
 /// One of etcd's top-level buckets.
@@ -22,7 +22,7 @@ pub(crate) const KEY_BYTES_MAX: usize = 511;
 pub enum Bucket {
     /// `key`: revision to key-value.
     Key,
-    /// `meta`: applied index, term, storage version, compaction marks.
+    /// `meta`: applied index, term, storage version, compaction revisions.
     Meta,
     /// `lease`: lease id to lease.
     Lease,
@@ -32,7 +32,7 @@ pub enum Bucket {
     Cluster,
     /// `members`: member id to member.
     Members,
-    /// `members_removed`: ids that may never come back.
+    /// `members_removed`: IDs that can never rejoin.
     MembersRemoved,
     /// `auth`: whether auth is on, and its revision.
     Auth,
@@ -43,7 +43,7 @@ pub enum Bucket {
 }
 
 impl Bucket {
-    /// Every bucket, in the order of their names' bytes: the order in which etcd hashes them.
+    /// Every bucket, sorted by name, which is the order in which etcd hashes them.
     pub const ALL: [Self; 10] = [
         Self::Alarm,
         Self::Auth,
@@ -83,17 +83,17 @@ pub const APPLIED_TERM: &[u8] = b"term";
 pub const CONF_STATE: &[u8] = b"confState";
 /// `meta/storageVersion`: the version of this layout, as text.
 pub const STORAGE_VERSION: &[u8] = b"storageVersion";
-/// `meta/scheduledCompactRev`: a compaction that was decided.
+/// `meta/scheduledCompactRev`: the revision of the last compaction that was applied.
 pub const SCHEDULED_COMPACTION: &[u8] = b"scheduledCompactRev";
-/// `meta/finishedCompactRev`: a compaction that was carried out.
+/// `meta/finishedCompactRev`: the revision of the last compaction whose rows were removed.
 pub const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
 /// `cluster/clusterVersion`.
 pub const CLUSTER_VERSION: &[u8] = b"clusterVersion";
-/// `cluster/downgrade`: a downgrade that is under way, as JSON.
+/// `cluster/downgrade`: the downgrade in progress, as JSON.
 pub const DOWNGRADE: &[u8] = b"downgrade";
 /// `auth/authEnabled`.
 pub const AUTH_ENABLED: &[u8] = b"authEnabled";
-/// `auth/authRevision`: counts the changes of users, roles and the switch.
+/// `auth/authRevision`: incremented when users, roles or the enabled flag change.
 pub const AUTH_REVISION: &[u8] = b"authRevision";
 
 /// Bytes of a revision key; a tombstone has one more.
@@ -133,7 +133,7 @@ impl RevisionKey {
         &self.bytes[..self.len]
     }
 
-    /// Reads a stored key: the revision, and whether it marks a deletion. `None` if these are no such bytes.
+    /// Parses a stored key into its revision and whether it is a tombstone. `None` if it is malformed.
     #[must_use]
     pub fn parse(bytes: &[u8]) -> Option<(Revision, RowKind)> {
         let kind = match bytes.len() {
@@ -190,10 +190,10 @@ pub fn key_value_len(kv: &KeyValue) -> usize {
         + int_len(kv.lease.0)
 }
 
-/// Reads a stored `mvccpb.KeyValue`. Key and value are slices of `bytes`.
+/// Decodes a stored `mvccpb.KeyValue`. Key and value are slices of `bytes`.
 ///
 /// # Errors
-/// The bytes are no such message.
+/// The protobuf encoding is invalid.
 pub fn decode_key_value(bytes: Bytes) -> Result<KeyValue, prost::DecodeError> {
     let kv = detcd_proto::mvccpb::KeyValue::decode(bytes)?;
     Ok(KeyValue {
@@ -206,22 +206,21 @@ pub fn decode_key_value(bytes: Bytes) -> Result<KeyValue, prost::DecodeError> {
     })
 }
 
-/// What the key index and the leases need of a stored `mvccpb.KeyValue`.
+/// The fields of a stored `mvccpb.KeyValue` that the key index and the lease table need.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct RowHead<'a> {
-    /// The key.
     pub key: &'a [u8],
-    /// The revision that created it.
+    /// The revision that created the key.
     pub created: i64,
-    /// Writes since then.
+    /// The number of writes since the key was created.
     pub version: i64,
-    /// The lease that it hangs on, or zero.
+    /// The attached lease, or zero.
     pub lease: i64,
 }
 
 impl<'a> RowHead<'a> {
-    /// Reads it without a copy: a start does so for every row. `None` if the bytes are no such message, or one with anything unusual in it: then
-    /// [`decode_key_value`] says which.
+    /// Decodes without copying, because startup does this for every row. `None` if the encoding is invalid or unusual;
+    /// [`decode_key_value`] then tells which.
     #[must_use]
     pub fn read(bytes: &'a [u8]) -> Option<Self> {
         let (mut head, mut rest) = (Self::default(), bytes);
@@ -249,7 +248,7 @@ impl<'a> RowHead<'a> {
     }
 }
 
-/// The fields of `mvccpb.KeyValue` with their wire types: key, created, modified, version, value, lease.
+/// The protobuf tags of `mvccpb.KeyValue`: key, created, modified, version, value, lease.
 const BYTES_1: u8 = 1 << 3 | 2;
 const INT_2: u8 = 2 << 3;
 const INT_3: u8 = 3 << 3;
@@ -279,10 +278,10 @@ pub fn alarm_key(alarm: Alarm) -> Bytes {
     member.encode_to_vec().into()
 }
 
-/// Reads such a key.
+/// Parses the key of an alarm's row.
 ///
 /// # Errors
-/// The bytes are no such message.
+/// The protobuf encoding is invalid.
 pub fn parse_alarm_key(bytes: &[u8]) -> Result<Alarm, prost::DecodeError> {
     let member = pb::AlarmMember::decode(bytes)?;
     Ok(Alarm { member: MemberId(member.member_id), kind: AlarmKind::from_number(member.alarm) })
@@ -296,7 +295,7 @@ pub fn member_key(id: MemberId) -> Bytes {
     out.freeze()
 }
 
-/// Reads such a key, also that of a removed member's row.
+/// Parses the key of a row in `members` or `members_removed`.
 #[must_use]
 pub fn parse_member_key(key: &[u8]) -> Option<MemberId> {
     let text = std::str::from_utf8(key).ok()?;

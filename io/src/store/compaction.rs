@@ -1,8 +1,12 @@
-//! Compaction: history before a revision is refused at once, and its rows are swept away behind the readers, in bounded steps.
+//! Compaction state. Requests for compacted revisions are rejected immediately, and their rows are removed later by a
+//! *sweep*, in bounded steps.
 //!
-//! Two floors. `compacted` is the rule's: requests below it are refused from the moment the command is applied. `swept` is the store's: rows below it may be gone. Between
-//! the two lie the readers that began before the compaction; each holds the *era* it began in, and the sweep waits for the eras before it, though not for ever: a
-//! reader that is overtaken finds `swept` above its point. Sweeps run one at a time and in order; each is carried out by [`crate::workers::compact`].
+//! There are two watermarks. Requests below `compacted` are rejected as soon as the command is applied. Rows below
+//! `swept` may already be deleted. Readers that started before the compaction may still read between the two. Each
+//! holds the *epoch* in which it started, and a sweep waits for earlier epochs, up to a timeout. A reader that is
+//! overtaken finds `swept` above its revision.
+//!
+//! [`crate::workers::compact`] runs the sweeps, one at a time and in order.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
@@ -18,45 +22,46 @@ use super::backend::Backend;
 use super::buckets::{self, Bucket, RevisionKey};
 use super::hash::KeysHash;
 
-/// How long a sweep waits for readers that began before its compaction. Who reads on is told that the revision is compacted.
+/// How long a sweep waits for readers that started before its compaction. Slower readers get a "compacted" error.
 pub(crate) const READERS_PATIENCE: Duration = Duration::from_secs(5);
-/// The pause between two looks at those readers.
+/// How often a waiting sweep checks for those readers.
 pub(crate) const READERS_PAUSE: Duration = Duration::from_millis(10);
-/// Sweeps that wait. Beyond it the newest two are made one, which takes no hash. The first one, which may be at work, is left alone.
+/// Queued sweeps. At the limit, the newest two are merged into one that computes no hash. The first one may be running
+/// and is never merged.
 const SWEEPS_MAX: usize = 64;
-/// Hashes of compactions that are remembered, as in etcd.
+/// The number of compaction hashes that are retained, as in etcd.
 const HASHES_MAX: usize = 10;
 
-/// The time between two compactions. Who reads holds one.
+/// The interval between two compactions. Each reader holds a reference to the epoch in which it started.
 #[derive(Debug, Default, Eq, PartialEq)]
 struct Era;
 
-/// Keeps a compaction that comes later from removing rows, for as long as it may wait.
+/// Prevents later compactions from removing rows, until they time out waiting for it.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Pin {
     era: Arc<Era>,
 }
 
-/// A sweep to be carried out.
+/// A queued sweep.
 #[derive(Debug)]
 struct Sweep {
     revision: i64,
-    /// The compaction before it, if its hash is wanted.
+    /// The previous compaction's revision, if this sweep computes a hash.
     hashed_from: Option<i64>,
     readers: Vec<Weak<Era>>,
     waiting: Vec<oneshot::Sender<()>>,
 }
 
-/// The next sweep, as its worker sees it.
+/// The next sweep, as passed to the compactor.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Due {
     /// The compaction's revision.
     pub revision: i64,
-    /// The compaction before it, if a hash is to be taken on the way.
+    /// The previous compaction's revision, if this sweep computes a hash.
     pub hashed_from: Option<i64>,
 }
 
-/// Where compactions stand. Behind the store's lock.
+/// The compaction state, protected by the store's lock.
 #[derive(Debug)]
 pub(super) struct Compactions {
     compacted: i64,
@@ -67,7 +72,8 @@ pub(super) struct Compactions {
 }
 
 impl Compactions {
-    /// As a store tells at start. A sweep that did not end is due again; what it has removed already cannot be hashed any more.
+    /// Restores the state at startup. An unfinished sweep is queued again, without a hash, because some of its rows are
+    /// already gone.
     pub(super) fn restored(scheduled: i64, finished: i64) -> Self {
         let (compacted, mut queue) = (scheduled.max(finished), VecDeque::new());
         if finished < scheduled {
@@ -76,7 +82,7 @@ impl Compactions {
         Self { compacted, swept: compacted, now: Pin::default(), queue, hashes: VecDeque::new() }
     }
 
-    /// The bug: hashes what an earlier sweep has partly removed.
+    /// Injected bug: hashes the rows that remain after an interrupted sweep.
     #[cfg(mutants)]
     pub(super) fn hash_what_is_left(&mut self, finished: i64) {
         if let Some(sweep) = self.queue.front_mut() {
@@ -92,7 +98,7 @@ impl Compactions {
         self.swept
     }
 
-    /// Whether no sweep is due or under way.
+    /// Whether no sweep is queued or running.
     pub(super) fn are_done(&self) -> bool {
         self.queue.is_empty()
     }
@@ -101,13 +107,13 @@ impl Compactions {
         self.now.clone()
     }
 
-    /// Whether anybody reads, whenever it began.
+    /// Whether any reader of any epoch is active.
     pub(super) fn is_read(&self) -> bool {
         let mut earlier = self.queue.iter().flat_map(|sweep| &sweep.readers);
         1 < Arc::strong_count(&self.now.era) || earlier.any(|era| era.strong_count() > 0)
     }
 
-    /// Goes on for the store that this one replaces: with its readers, its hashes, and those who wait for its sweeps.
+    /// Inherits the readers, hashes and sweep waiters of the store that this one replaces.
     pub(super) fn take_over(&mut self, earlier: &mut Self) {
         (self.now, self.hashes) = (std::mem::take(&mut earlier.now), std::mem::take(&mut earlier.hashes));
         if let Some(sweep) = self.queue.back_mut() {
@@ -115,7 +121,7 @@ impl Compactions {
         }
     }
 
-    /// A compaction at `revision` was applied.
+    /// Records an applied compaction at `revision` and queues its sweep.
     pub(super) fn on_compacted(&mut self, revision: i64) {
         assert!(self.compacted < revision, "apply lets compactions only go forward");
         let era = std::mem::take(&mut self.now).era;
@@ -139,31 +145,32 @@ impl Compactions {
     }
 }
 
-/// The name under which both compaction marks are stored: a revision without changes.
+/// Encodes the scheduled or finished compaction revision, as a revision key with sub-revision 0.
 pub(super) fn mark(revision: i64) -> Bytes {
     Bytes::copy_from_slice(RevisionKey::put(Revision::new(revision, 0)).as_slice())
 }
 
 impl<B: Backend> Store<B> {
-    /// The newest compaction that has begun to remove rows; -1 if there was none.
+    /// The revision of the newest compaction that has started to remove rows, or -1.
     #[must_use]
     pub fn swept(&self) -> i64 {
         self.read().compactions.swept()
     }
 
-    /// The hash that a compaction at exactly `revision` took, if it is still remembered. A restart forgets them all.
+    /// The hash that the compaction at exactly `revision` computed, if it is still retained. Hashes do not survive a
+    /// restart.
     #[must_use]
     pub fn compaction_hash(&self, revision: i64) -> Option<KeysHash> {
         self.read().compactions.hashes.iter().find(|hash| hash.revision == revision).copied()
     }
 
-    /// All hashes that are remembered, the oldest first.
+    /// All retained compaction hashes, oldest first.
     #[must_use]
     pub fn compaction_hashes(&self) -> Vec<KeysHash> {
         self.read().compactions.hashes.iter().copied().collect()
     }
 
-    /// Waits until every compaction that was applied has been carried out.
+    /// Waits until the sweeps of all applied compactions have finished.
     pub async fn compactions_done(&self) {
         let ended = {
             let mut state = self.write();
@@ -172,7 +179,7 @@ impl<B: Backend> Store<B> {
             last.waiting.push(end);
             ended
         };
-        // The other end is dropped only with the store, or for one that is swept already.
+        // The sender is dropped only with the store, or when an already swept snapshot replaces it.
         let _ = ended.await;
     }
 
@@ -181,20 +188,20 @@ impl<B: Backend> Store<B> {
         self.shared.compacted.notified().await;
     }
 
-    /// The sweep to carry out next.
+    /// The next sweep to run.
     pub(crate) fn sweep_due(&self) -> Option<Due> {
         let state = self.read();
         state.compactions.queue.front().map(|sweep| Due { revision: sweep.revision, hashed_from: sweep.hashed_from })
     }
 
-    /// Whether anybody still reads who began before the next sweep's compaction.
+    /// Whether any reader that started before the next sweep's compaction is still active.
     pub(crate) fn has_earlier_readers(&self) -> bool {
         let state = self.read();
         let next = state.compactions.queue.front();
         next.is_some_and(|sweep| sweep.readers.iter().any(|era| era.strong_count() > 0))
     }
 
-    /// From here on rows may go.
+    /// Advances the swept watermark. Rows below it may be removed from now on.
     pub(crate) fn begin_sweep(&self, revision: i64) {
         let compactions = &mut self.write().compactions;
         let is_next = compactions.queue.front().is_some_and(|sweep| sweep.revision == revision);
@@ -202,7 +209,8 @@ impl<B: Backend> Store<B> {
         compactions.swept = revision;
     }
 
-    /// Sweeps the index from the key `from` on, for up to `work_max` keys or rows: the rows that nobody can read any more, and where to go on.
+    /// Compacts the key index from the key `from`, for up to `work_max` keys or rows. Returns the unreachable rows and
+    /// the key to resume from.
     pub(crate) fn sweep(
         &self,
         revision: i64,
@@ -217,12 +225,12 @@ impl<B: Backend> Store<B> {
         (dead.collect(), swept.resume)
     }
 
-    /// Lets these rows go with the batch being filled.
+    /// Adds the deletion of these rows to the open batch.
     pub(crate) fn remove(&self, dead: &[RevisionKey]) {
         self.write().overlay.open().dead.extend_from_slice(dead);
     }
 
-    /// Notes that the sweep of `revision` is done. The mark is durable with the batch being filled.
+    /// Records that the sweep of `revision` has finished. This becomes durable with the open batch.
     pub(crate) fn end_sweep(&self, revision: i64, hash: Option<KeysHash>) -> Ended {
         let state = &mut *self.write();
         let place = (Bucket::Meta, Bytes::from_static(buckets::FINISHED_COMPACTION));
@@ -240,7 +248,7 @@ impl<B: Backend> Store<B> {
     }
 }
 
-/// Who waits for a sweep that has ended. Told when this is dropped.
+/// Notifies the waiters of a finished sweep when it is dropped.
 #[must_use]
 pub(crate) struct Ended {
     waiting: Vec<oneshot::Sender<()>>,

@@ -1,21 +1,21 @@
-//! A CRC-32C over many short pieces.
+//! Computes a CRC-32C over many short inputs.
 
-/// So many bytes are taken at a time: the hardware's way of doing three at once begins there.
+/// The buffer size. The three-way parallel hardware implementation starts at this input length.
 const GATHERED: usize = 24 * 1024;
 
-/// A CRC-32C on its way. Short pieces are gathered: over many bytes at a time it is several times as fast as over a few.
+/// An incremental CRC-32C. Short inputs are buffered, because long inputs are processed several times faster.
 pub(crate) struct Crc32c {
     crc: u32,
     gathered: Vec<u8>,
 }
 
 impl Crc32c {
-    /// That of `piece`.
+    /// Starts a checksum with `piece`.
     pub(crate) fn of(piece: &[u8]) -> Self {
         Self { crc: crc32c::crc32c(piece), gathered: Vec::new() }
     }
 
-    /// Goes on with `piece`.
+    /// Appends `piece`.
     pub(crate) fn add(&mut self, piece: &[u8]) {
         if GATHERED < self.gathered.len() + piece.len() {
             self.take_gathered();
@@ -27,7 +27,7 @@ impl Crc32c {
         }
     }
 
-    /// The checksum of all pieces so far.
+    /// The checksum of all input so far.
     pub(crate) fn crc(&mut self) -> u32 {
         self.take_gathered();
         self.crc

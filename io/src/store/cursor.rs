@@ -1,4 +1,4 @@
-//! The place of a walk through all tables, in order, that goes a chunk at a time and holds nothing open in between.
+//! A cursor that iterates over all buckets in order, one chunk at a time, without holding a transaction in between.
 
 use std::ops::Bound;
 
@@ -7,33 +7,33 @@ use super::buckets::Bucket;
 use crate::fault::Fault;
 use crate::mutants::mutated;
 
-/// Everything before it was visited.
+/// All rows before this position have been visited.
 #[derive(Debug, Default)]
 pub(super) struct Cursor {
-    /// How many tables are done.
+    /// The number of finished buckets.
     tables: usize,
-    /// The last key that was visited of the next one.
+    /// The last visited key in the current bucket.
     key: Option<Vec<u8>>,
 }
 
 impl Cursor {
-    /// The table that comes next, or is under way. None at the end.
+    /// The current bucket, or `None` at the end.
     pub(super) fn table(&self) -> Option<Bucket> {
         Bucket::ALL.get(self.tables).copied()
     }
 
-    /// Whether a visit has stopped in that table.
+    /// Whether iteration stopped partway through the current bucket.
     pub(super) const fn is_within_table(&self) -> bool {
         self.key.is_some()
     }
 
-    /// Whether the walk has passed the place of a row.
+    /// Whether the cursor has passed this row's position.
     pub(super) fn has_passed(&self, bucket: Bucket, key: &[u8]) -> bool {
         let table = Bucket::ALL.iter().position(|each| *each == bucket).expect("every bucket is listed");
         table < self.tables || table == self.tables && self.key.as_deref().is_some_and(|last| key <= last)
     }
 
-    /// Visits the next rows of [`Self::table`], until `visit` has enough or the table ends.
+    /// Visits the next rows of [`Self::table`], until `visit` stops or the bucket ends.
     pub(super) fn advance(
         &mut self,
         scan: impl FnOnce(Slice<'_>, &mut dyn FnMut(&[u8], &[u8]) -> Visit) -> Result<(), Fault>,
@@ -53,7 +53,7 @@ impl Cursor {
         Ok(())
     }
 
-    /// The same in the store of a snapshot.
+    /// Like `advance`, on the frozen view of a snapshot.
     pub(super) fn advance_in(
         &mut self,
         store: &impl Frozen,

@@ -1,4 +1,4 @@
-//! A store as a bbolt file, written in one pass and read back before anybody relies on it.
+//! Writes a store as a bbolt file in one pass, and verifies the file by reading it back.
 
 use std::io::ErrorKind;
 use std::ops::Bound;
@@ -13,37 +13,35 @@ use crate::store::export::Export;
 use crate::store::leases::{decode_lease, encode_lease};
 use crate::store::online_copy::Chunk;
 
-/// What of a store is read before it is written.
+/// How much of the store is read before each write.
 const CHUNK: Chunk = Chunk { rows: usize::MAX, bytes: COPY_BYTES };
-/// What of a file is copied at once.
+/// The buffer size for copying a file.
 const COPY_BYTES: usize = 1 << 20;
 
-/// Rows and their hash, as `snapshot status` has it: over the names of the tables and all rows.
+/// A row count and hash, as `snapshot status` computes them: over the bucket names and all rows.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Digest {
-    /// How many rows.
     pub rows: u64,
-    /// The hash.
     pub hash: u32,
 }
 
 impl Digest {
-    /// Counts a table in.
+    /// Adds a bucket name to the hash.
     pub fn begin(&mut self, name: &[u8]) {
         self.hash = crc32c::crc32c_append(self.hash, name);
     }
 
-    /// Counts a row in.
+    /// Adds a row to the count and the hash.
     pub fn add(&mut self, key: &[u8], value: &[u8]) {
         self.rows += 1;
         self.hash = crc32c::crc32c_append(crc32c::crc32c_append(self.hash, key), value);
     }
 }
 
-/// Writes all tables of a store into a new file at `path`, durably but for its name, and reads them back.
+/// Writes all buckets to a new file at `path`, syncs it, and verifies it. The directory is not synced.
 ///
 /// # Errors
-/// The store or the disk failed, or the file does not hold what the store does.
+/// The store or the disk failed, or the file does not match the store.
 pub async fn write<D: Disk, B: Backend>(disk: &D, backend: &B, path: &Path) -> Result<Digest, Fault> {
     let store = ForEtcd(backend.freeze()?);
     let file = disk.open(path, Access::CreateNew).await.map_err(Fault::disk("create", path))?;
@@ -68,7 +66,8 @@ pub async fn write<D: Disk, B: Backend>(disk: &D, backend: &B, path: &Path) -> R
     Ok(digest)
 }
 
-/// A store as etcd is to have it: without what is left of leases. Unless its gate `LeaseCheckpoint` is on, etcd would renew each for no more than that.
+/// A view of a store for etcd, with the remaining TTLs of leases cleared. Without its `LeaseCheckpoint` feature gate,
+/// etcd would cap every renewal at the remaining TTL.
 struct ForEtcd<F>(F);
 
 impl<F: Frozen> Frozen for ForEtcd<F> {
@@ -98,13 +97,13 @@ fn digest_of(store: &impl Frozen) -> Result<Digest, Fault> {
     Ok(digest)
 }
 
-/// What is called for a row: the table, the key and the value.
+/// A callback that receives each row's bucket name, key and value.
 pub type OnRow<'a> = dyn FnMut(&[u8], &[u8], &[u8]) -> Result<(), String> + Send + 'a;
 
-/// Reads a bbolt file to its end. Returns its length by its own account, and what is in it.
+/// Reads a whole bbolt file. Returns its size according to its meta page, and its digest.
 ///
 /// # Errors
-/// The file cannot be read, is damaged, or a row was refused by `on_row`.
+/// The file is unreadable or corrupt, or `on_row` rejected a row.
 pub async fn read<D: Disk>(disk: &D, path: &Path, on_row: &mut OnRow<'_>) -> Result<(u64, Digest), Fault> {
     let file = disk.open(path, Access::Read).await.map_err(Fault::disk("open", path))?;
     let reader = Reader::open(file, path.to_owned()).await?;
@@ -125,7 +124,7 @@ pub async fn read<D: Disk>(disk: &D, path: &Path, on_row: &mut OnRow<'_>) -> Res
     Ok((meta.high_water * u64::from(meta.page_bytes), digest))
 }
 
-/// Copies a file to a new one, durably but for its name. Where it is zero nothing is written, but the room is taken.
+/// Copies a file to a new one and syncs it. The directory is not synced. All-zero chunks are allocated but not written.
 ///
 /// # Errors
 /// The disk failed.

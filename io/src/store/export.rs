@@ -1,6 +1,7 @@
-//! The store's rows on their way into etcd's database file: what a snapshot is made of, and an export.
+//! Converts the store's rows to etcd's database file format, for snapshots and exports.
 //!
-//! Rows come from one frozen state, a bounded chunk at a time, and leave as pages. A store whose rows are out of order is damaged, and told so.
+//! Rows are read from one frozen view in bounded chunks and emitted as bbolt pages. Out-of-order rows are reported as
+//! corruption.
 
 use super::backend::{Frozen, Visit};
 use super::cursor::Cursor;
@@ -8,7 +9,7 @@ use super::online_copy::Chunk;
 use crate::bbolt::write::{Finished, Writer};
 use crate::fault::Fault;
 
-/// A file on its way.
+/// An export in progress.
 #[derive(Debug, Default)]
 pub struct Export {
     writer: Writer,
@@ -16,10 +17,11 @@ pub struct Export {
 }
 
 impl Export {
-    /// Writes the next rows of `store`, which is the same each time. Answers the file's metas and length at its end.
+    /// Exports the next chunk of `store`, which must be the same view in every call. After the last chunk, returns the
+    /// file's meta pages and length.
     ///
     /// # Errors
-    /// The store cannot be read, or is damaged.
+    /// The store is unreadable or corrupt.
     pub fn advance(&mut self, store: &impl Frozen, chunk: Chunk) -> Result<Option<Finished>, Fault> {
         let (mut rows, mut bytes) = (0, 0);
         while let Some(bucket) = self.cursor.table() {
@@ -48,7 +50,8 @@ impl Export {
         Ok(Some(self.writer.finish()))
     }
 
-    /// The pages made since the last call, and where they belong. Those of a finished file come before its metas.
+    /// Takes the pages produced since the last call, with their file offset. Write the last pages before the meta
+    /// pages.
     pub fn take(&mut self) -> (u64, Vec<u8>) {
         self.writer.take()
     }
@@ -60,7 +63,7 @@ mod tests {
     use crate::store::backend::Slice;
     use crate::store::buckets::Bucket;
 
-    /// Shows these rows of table `key`, whatever is asked for.
+    /// Yields these rows for bucket `key`, ignoring the requested bounds.
     struct Rows(Vec<&'static [u8]>);
 
     impl Frozen for Rows {

@@ -1,7 +1,7 @@
-//! Hashes over stored bytes: the keys' history as HashKV asks for it, and the whole backend as Hash does.
+//! Computes hashes of stored bytes: the key history for HashKV, and the whole backend for Hash.
 //!
-//! The rules are the engine's ([`detcd_core::mvcc::hash`]) and etcd's; here are bytes and CRC. Work comes in bounded steps, none of which holds
-//! a lock or a transaction across a yield.
+//! The core ([`detcd_core::mvcc::hash`]) decides which rows count, following etcd. This module encodes them and
+//! computes the CRC. It works in bounded steps, and never holds a lock or a transaction across a yield.
 
 use std::ops::Bound;
 
@@ -18,18 +18,18 @@ use super::crc::Crc32c;
 use super::{ReadView, Store};
 use crate::fault::Fault;
 
-/// A hash over the history of the keys.
+/// A hash of the key history.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct KeysHash {
     /// CRC-32C of the bucket's name and all counted rows.
     pub hash: u32,
     /// The revision that was hashed.
     pub revision: i64,
-    /// The last compaction; -1 if there was none.
+    /// The revision of the last compaction, or -1.
     pub compacted: i64,
 }
 
-/// A hash of the keys on its way.
+/// A hash of the key history in progress.
 pub struct HashKeys<B> {
     view: ReadView<B>,
     start: HashStart,
@@ -39,31 +39,31 @@ pub struct HashKeys<B> {
     overlay: Vec<Rows>,
 }
 
-/// How far a hash of the keys has come.
+/// The result of one step of a key hash.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Hashed {
-    /// Advance it again.
+    /// Call `advance` again.
     More,
-    /// It is done.
     Done(KeysHash),
-    /// A compaction has removed rows that it should have counted: begin again.
+    /// A compaction removed rows that the hash should have included. Start over.
     Overtaken,
 }
 
 impl<B: Backend> HashKeys<B> {
-    /// A hash at `asked` (zero: now).
+    /// Starts a hash at revision `asked`. Zero means the current revision.
     ///
     /// # Errors
-    /// The revision is compacted, or lies in the future.
+    /// The revision is compacted or in the future.
     pub fn new(store: &Store<B>, asked: i64) -> Result<Self, Rejected> {
         let view = store.view();
-        // In this order: the compaction may not lie beyond the hashed revision.
+        // Read before the current revision, so that the compaction revision cannot exceed the hashed one.
         let compacted = view.compacted();
         let start = HashStart::new(asked, view.current(), compacted)?;
         Ok(Self::starting(view, start))
     }
 
-    /// The hash that a compaction at `revision` takes before it removes anything. `previous` is the compaction before it.
+    /// Starts the hash that a compaction at `revision` computes before it removes any rows. `previous` is the previous
+    /// compaction's revision.
     ///
     /// # Errors
     /// The backend failed.
@@ -78,15 +78,16 @@ impl<B: Backend> HashKeys<B> {
         Self { view, start, rule: None, sum, after: None, overlay: Vec::new() }
     }
 
-    /// Looks at up to `budget` rows.
+    /// Processes up to `budget` rows.
     ///
     /// # Errors
-    /// The backend failed, or holds what is no row.
+    /// The backend failed or contains an invalid row.
     pub fn advance(&mut self, budget: usize) -> Result<Hashed, Fault> {
         let Some(rule) = self.rule else {
             self.rule = self.start.advance(&self.view, budget);
             if self.rule.is_some() {
-                // Taken before the backend is read: a row that is committed meanwhile shows up there, and is then passed over here.
+                // Copied before the backend is read. A row that is committed meanwhile is hashed from the backend and
+                // skipped in this copy.
                 self.overlay = self.view.store.read().overlay.copy_rows();
             }
             return Ok(Hashed::More);
@@ -181,7 +182,7 @@ fn row_key(revision: Revision, kind: RowKind) -> RevisionKey {
     }
 }
 
-/// The whole backend on its way through a CRC, bucket by bucket.
+/// A hash of the whole backend in progress, bucket by bucket.
 pub struct HashAll<B> {
     store: Store<B>,
     bucket: usize,
@@ -190,13 +191,13 @@ pub struct HashAll<B> {
 }
 
 impl<B: Backend> HashAll<B> {
-    /// A hash of everything durable.
+    /// Starts a hash of all committed data.
     #[must_use]
     pub fn new(store: &Store<B>) -> Self {
         Self { store: store.clone(), bucket: 0, after: None, sum: Crc32c::of(b"") }
     }
 
-    /// Looks at up to `budget` rows; `None` means: advance it again.
+    /// Processes up to `budget` rows. `None` means that the hash is not finished.
     ///
     /// # Errors
     /// The backend failed.
@@ -231,7 +232,7 @@ impl<B: Backend> HashAll<B> {
     }
 }
 
-/// Rows that differ between members although their data are equal.
+/// Rows that may differ between members with identical data.
 fn is_left_out(bucket: Bucket, key: &[u8]) -> bool {
     bucket == Bucket::Meta && [buckets::APPLIED_INDEX, buckets::APPLIED_TERM, buckets::STORAGE_VERSION].contains(&key)
 }

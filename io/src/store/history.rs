@@ -1,7 +1,9 @@
-//! The history of the keys as laggards read it: chunks of whole revisions, each read in bounded steps, and what a key held before a change.
+//! Reads the key history for unsynced watchers: chunks of whole revisions, in bounded steps, and the previous values of
+//! changed keys.
 //!
-//! No step holds the lock while it reads the backend, and no transaction of the backend outlives a step. Rows that are committed between two steps move from
-//! the overlay to the backend; a step takes from each only what was there when it looked, so no row is missed and none comes twice.
+//! No step holds the store's lock while it reads the backend, and no backend transaction outlives a step. A commit
+//! between two steps moves rows from the overlay to the backend. Each step splits its range at the overlay boundary
+//! that it observed, so no row is missed or repeated.
 
 use std::ops::Bound;
 
@@ -18,12 +20,13 @@ use super::{Store, put_row};
 use crate::fault::Fault;
 use crate::limits;
 
-/// How much is read at once.
+/// Limits on one read.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct ChunkSize {
-    /// Rows after which a chunk ends with its revision; also the most that one step reads, beside [`limits::WATCH_STEP_BYTES`].
+    /// The row count after which a chunk ends at the next revision boundary. Along with [`limits::WATCH_STEP_BYTES`],
+    /// it also limits one step.
     pub rows: usize,
-    /// Bytes after which it does.
+    /// The byte count after which a chunk ends at the next revision boundary.
     pub bytes: usize,
 }
 
@@ -51,14 +54,14 @@ impl HistoryRows {
     }
 }
 
-/// A chunk on its way.
+/// A chunk read in progress.
 pub struct HistoryRead<B> {
     store: Store<B>,
     size: ChunkSize,
     revision_max: ChunkSize,
     from: i64,
     upto: i64,
-    /// The next row.
+    /// The revision of the next row.
     at: Revision,
     changes: Vec<Change>,
     bytes: usize,
@@ -66,21 +69,21 @@ pub struct HistoryRead<B> {
     earlier: (usize, usize),
 }
 
-/// What a step came to.
+/// The result of one step.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Step {
-    /// Advance it again.
+    /// Call `advance` again.
     More,
-    /// The chunk is read.
+    /// The chunk is complete.
     Done(HistoryChunk),
     /// The first revision exceeds [`HistoryRead::with_revision_max`]. Read it with [`Store::changes`].
     TooLarge(i64),
-    /// A compaction took some of it.
+    /// Part of the range was compacted.
     Compacted,
 }
 
 impl<B: Backend> HistoryRead<B> {
-    /// Reads from the revision `from` on, at most to `upto`, which is visible.
+    /// Starts a read of the revisions `from..=upto`. `upto` must already be visible.
     #[must_use]
     pub fn new(store: &Store<B>, from: i64, upto: i64, size: ChunkSize) -> Self {
         assert!(from <= upto && 0 < size.rows, "a chunk holds something");
@@ -89,7 +92,7 @@ impl<B: Backend> HistoryRead<B> {
         Self { store, size, revision_max, from, upto, at, changes: Vec::new(), bytes: 0, earlier: (0, 0) }
     }
 
-    /// The same, but the chunk ends before a revision that has more than this.
+    /// Ends the chunk before any revision that exceeds this size.
     #[must_use]
     pub fn with_revision_max(self, revision_max: ChunkSize) -> Self {
         Self { revision_max, ..self }
@@ -98,11 +101,11 @@ impl<B: Backend> HistoryRead<B> {
     /// Reads up to one step's worth of rows.
     ///
     /// # Errors
-    /// The backend failed, or holds what is no row.
+    /// The backend failed or contains an invalid row.
     pub fn advance(&mut self) -> Result<Step, Fault> {
         let step = ChunkSize { rows: self.size.rows, bytes: limits::WATCH_STEP_BYTES };
         let read = self.store.changes(self.at, Revision::end_of(self.upto), step)?;
-        // A compaction that was decided meanwhile may have taken rows of this step.
+        // A concurrent compaction may have removed rows from this step.
         if self.from < self.store.compacted() {
             return Ok(Step::Compacted);
         }
@@ -142,12 +145,12 @@ fn read_row(key: &[u8], value: &[u8]) -> Result<(Revision, EventKind, KeyValue),
 }
 
 impl<B: Backend> Store<B> {
-    /// The next rows from `first` to `last`, which is visible, up to the row that reaches `size`.
+    /// Reads rows from `first` to `last`, which must be visible, stopping at the row that reaches `size`.
     ///
     /// A compaction may remove rows meanwhile, so the caller checks [`Self::compacted`] afterwards.
     ///
     /// # Errors
-    /// The backend failed, or holds what is no row.
+    /// The backend failed or contains an invalid row.
     pub fn changes(&self, first: Revision, last: Revision, size: ChunkSize) -> Result<HistoryRows, Fault> {
         let mut read = HistoryRows::default();
         let state = self.read();
@@ -166,7 +169,7 @@ impl<B: Backend> Store<B> {
             return Ok(read);
         }
         drop(state);
-        // The rest was in the overlay a moment ago; by the next read it may be in the backend.
+        // The remaining rows were in the overlay just now. By the next read they may be in the backend.
         read.next = overlay;
         let (start, before, last) =
             (RevisionKey::put(first), overlay.map(RevisionKey::put), RevisionKey::tombstone(last));
@@ -183,7 +186,7 @@ impl<B: Backend> Store<B> {
         broken.map_or(Ok(read), |cause| Err(Fault::Store { action: "read the history", cause }))
     }
 
-    /// What the key of a change held before it. `None` if nothing, or if that is compacted.
+    /// The key's value before a change. `None` if the key did not exist or that revision is compacted.
     ///
     /// # Errors
     /// The backend failed.
@@ -216,7 +219,7 @@ impl<B: Backend> Store<B> {
             |cause: String| Fault::Store { action: "read a row", cause: format!("revision {place}: {cause}") };
         match self.shared.backend.get(Bucket::Key, RevisionKey::put(place).as_slice())? {
             Some(bytes) => buckets::decode_key_value(bytes).map(Some).map_err(|error| damaged(error.to_string())),
-            // Taken by a compaction since the look above.
+            // Compacted since the check above.
             None if revision < self.compacted() => Ok(None),
             None => Err(damaged("the index knows it, the store does not".to_owned())),
         }
@@ -225,7 +228,7 @@ impl<B: Backend> Store<B> {
 
 #[cfg(mutants)]
 impl super::State {
-    /// Where a key was before the place that is asked for, if that is the bug.
+    /// If `PrevOneTooOld` is active, returns the key's revision before `place`.
     fn one_too_old(&self, key: &[u8], place: Option<Revision>) -> Option<Revision> {
         let older = place.filter(|_| crate::mutants::mutated!(PrevOneTooOld));
         older.map_or(place, |place| Some(self.index.get(key, Revision::end_of(place.main - 1))?.modified))

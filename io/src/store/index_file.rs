@@ -1,7 +1,7 @@
-//! The key index in a file, from a clean stop to the next start, which then need not read every row.
+//! Saves the key index to a file on clean shutdown, so that the next start need not scan every row.
 //!
-//! The file is only ever a shortcut: it is not synced, and whatever is wrong with it, the rows are read instead. It counts only for the store that it was made of, as that was then.
-//! Its bytes are in `docs/format/store.md`.
+//! The file is only a cache. It is not synced, and if anything is wrong with it, the rows are scanned instead. It is
+//! valid only for the exact store state that it was written from. The format is in `docs/format/store.md`.
 
 use std::io::{self, ErrorKind};
 use std::ops::Bound;
@@ -20,33 +20,33 @@ use crate::clock::Instant;
 use crate::disk::{Access, Disk, File};
 use crate::fault::Fault;
 
-/// What is written at once. The last key of a chunk, with all of its history, comes on top.
+/// The target size of a chunk. Its last key, with all of its history, may exceed it.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Keys of a lease that are looked up at once.
+/// Keys of a lease that are fetched per lookup.
 const LEASE_KEYS: usize = 64;
-/// Rows of a table that go into a fingerprint.
+/// Rows per bucket that go into a fingerprint.
 const FINGERPRINT_ROWS: usize = 100;
 
-/// Kinds of chunks, in their order. Another format takes other numbers.
+/// Chunk types, in file order. A new format must use different numbers.
 const HEAD: u8 = 1;
 const KEYS: u8 = 2;
 const ATTACHED: u8 = 3;
 const END: u8 = 4;
-/// Before a chunk's bytes: its kind, their length, and the CRC-32C of all kinds and bytes so far.
+/// The chunk header: its type, its length, and the running CRC-32C of all types and payloads so far.
 const FRAME_BYTES: usize = 1 + 8 + 4;
 
-/// What a scan of the rows would find.
+/// The result of a full row scan, loaded from the file instead.
 pub struct SavedIndex {
     pub(super) index: KeyIndex,
     pub(super) attached: Vec<(LeaseId, Bytes)>,
     pub(super) revision: i64,
-    /// When its reading began.
+    /// When loading started.
     pub(super) began: Instant,
     fingerprint: Bytes,
 }
 
 impl SavedIndex {
-    /// Reads the file, if there is one that is whole.
+    /// Loads the file. `None` if it is missing or invalid.
     pub async fn read<D: Disk>(disk: &D, path: &Path) -> Option<Self> {
         let read = async { Self::of(Chunks::new(disk.open(path, Access::Read).await?)).await };
         match read.await {
@@ -78,14 +78,15 @@ impl SavedIndex {
         }
     }
 
-    /// Whether it was made of this store as it is now.
+    /// Whether it was saved from this store in its current state.
     pub(super) fn is_of<B: Backend>(&self, backend: &B) -> Result<bool, Fault> {
         Ok(fingerprint(backend, self.revision)? == self.fingerprint)
     }
 }
 
 impl<B: Backend> Store<B> {
-    /// Writes the file, once nothing is applied any more. Not for a store that is read in a moment, nor for one whose index is ahead of its rows.
+    /// Saves the key index after apply has stopped. Skipped if the store is small enough to scan quickly, or if the
+    /// index is ahead of the committed rows.
     pub async fn save_index<D: Disk>(&self, disk: &D, path: &Path) {
         if !self.is_worth_saving() {
             return;
@@ -100,7 +101,7 @@ impl<B: Backend> Store<B> {
             Ok(bytes) => tracing::info!(bytes, took = ?began.elapsed(), "saved the key index"),
             Err(error) => {
                 tracing::warn!(%error, path = %path.display(), "cannot save the key index; the next start reads all rows");
-                // The disk may be full. What stays has no end, and so does not count.
+                // The disk may be full. If the file remains, it lacks the end chunk and is ignored.
                 let _ = disk.remove_file(path).await;
             }
         }
@@ -140,7 +141,7 @@ impl<B: Backend> Store<B> {
         Ok(chunks.offset)
     }
 
-    /// Appends the next keys of a lease, and answers the last of them.
+    /// Appends the next keys of a lease to `chunk`, and returns the last of them.
     fn pack_attached(&self, lease: LeaseId, after: Option<&[u8]>, chunk: &mut Vec<u8>) -> Option<Bytes> {
         let mut keys = self.lease_keys(lease, after, LEASE_KEYS);
         for key in &keys {
@@ -152,7 +153,8 @@ impl<B: Backend> Store<B> {
     }
 }
 
-/// Tells stores apart without reading them: the table `meta`, which has the place in the log and the compactions, and a checksum of the members and of the newest rows.
+/// Identifies a store's state without a full scan: the `meta` bucket, which has the applied index and the compaction
+/// revisions, plus a checksum of the members and the newest rows.
 fn fingerprint<B: Backend>(backend: &B, revision: i64) -> Result<Vec<u8>, Fault> {
     let newest = RevisionKey::put(Revision::new(revision.max(0), 0));
     let from = |bucket, start| Slice { bucket, start, end: Bound::Unbounded };
@@ -178,7 +180,7 @@ fn damaged() -> io::Error {
     io::Error::new(ErrorKind::InvalidData, "the file is cut off, damaged, or of another version")
 }
 
-/// A file of chunks, read or written from its beginning.
+/// A file of chunks, read or written sequentially.
 struct Chunks<F> {
     file: F,
     offset: u64,

@@ -1,7 +1,10 @@
-//! A store that a leader sent takes the place of the present one, while the member serves.
+//! Replaces the live store with a snapshot from the leader while the member keeps serving.
 //!
-//! It is a later state of the same history. So to whoever reads, it is as if many entries had been applied at once, perhaps with a compaction among them: readers that began before get the time
-//! that a sweep would give them, and watchers go on in the history. Invariant: index and backend change places under the store's lock, and no sweep is under way then.
+//! The snapshot is a later state of the same history. To readers it looks as if many entries were applied at once,
+//! possibly including a compaction. Earlier readers get the same grace period as for a sweep, and watchers resume from
+//! the history.
+//!
+//! Invariant: the key index and the backend are swapped under the store's lock, and never during a sweep.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -14,14 +17,14 @@ use super::compaction::{Pin, READERS_PATIENCE, READERS_PAUSE};
 use crate::clock::Instant;
 use crate::mutants::mutated;
 
-/// Where an installation stands.
+/// The state of snapshot installation.
 pub(super) struct Installation<B> {
-    /// The store that waits for its turn.
+    /// The store that is waiting to be installed.
     staged: Mutex<Option<Store<B>>>,
     is_under_way: AtomicBool,
-    /// Rings when one begins, and when it ends.
+    /// Notified when an install starts and when it ends.
     changed: Notify,
-    /// Held by whoever changes the store apart from apply.
+    /// Held by any task other than apply that modifies the store.
     turn: tokio::sync::Mutex<()>,
 }
 
@@ -54,12 +57,13 @@ impl<B> Installation<B> {
 }
 
 impl<B: Backend> Store<B> {
-    /// The place of the store that waits for its turn.
+    /// The slot for the store that is waiting to be installed.
     pub(crate) fn staged(&self) -> MutexGuard<'_, Option<Self>> {
         self.shared.installation.staged.lock().expect("a panic ends the process")
     }
 
-    /// Takes the contents of `next`, whose file is the store's already. Nothing is applied or committed meanwhile.
+    /// Takes over the contents of `next`, whose file has already replaced the store's. No apply or commit may run
+    /// concurrently.
     pub(crate) async fn install(&self, next: Self) {
         let installation = &self.shared.installation;
         installation.set_under_way(true);
@@ -74,14 +78,15 @@ impl<B: Backend> Store<B> {
         self.tell_news();
     }
 
-    /// Leaves the earlier contents in `next`, so that they are freed outside the lock.
+    /// Leaves the old contents in `next`, so that they are freed outside the lock.
     fn exchange(&self, next: &Self) {
         let (present, next_state) = (&mut *self.write(), &mut *next.write());
         assert!(present.current <= next_state.current, "a snapshot lies ahead of what is applied");
         Arc::make_mut(&mut next_state.membership).limit_learners(present.membership.learners_max());
         next_state.compactions.take_over(&mut present.compactions);
         next_state.recent = present.recent.emptied();
-        // Nobody knows which were ended in between: switching authentication off and on leaves no other trace.
+        // It is unknown which tokens were invalidated in between: disabling and re-enabling auth leaves no trace other
+        // than the revision.
         if present.auth.revision() != next_state.auth.revision() && !mutated!(TokensKept) {
             self.shared.tokens.lose();
         }
@@ -89,10 +94,11 @@ impl<B: Backend> Store<B> {
         std::mem::swap(present, next_state);
     }
 
-    /// Waits while a store is installed, and keeps the rows of the one that counts then. For reads that do not wait for the log.
+    /// Waits for any install in progress, then pins the rows of the current store. For serializable reads, which do not
+    /// wait for Raft.
     pub async fn pin_installed(&self) -> Pin {
         loop {
-            // In this order: an installation that begins later finds the pin.
+            // Pin first, so that an install that starts after the check sees the pin.
             let pin = self.read().compactions.pin();
             if !self.shared.installation.is_under_way() {
                 return pin;
@@ -102,19 +108,19 @@ impl<B: Backend> Store<B> {
         }
     }
 
-    /// How often an installation has taken all simple tokens with it.
+    /// How many installs have invalidated all simple tokens.
     #[must_use]
     pub fn token_losses(&self) -> u64 {
         self.shared.tokens.losses()
     }
 
-    /// Waits until the next store has been installed.
+    /// Waits until the next snapshot is installed.
     pub async fn next_installed(&self) {
         self.shared.installation.changed.notified().await;
         self.shared.installation.until_under_way(false).await;
     }
 
-    /// Does work on the present contents. `None`: it was given up, since they are replaced.
+    /// Runs `work` on the current contents. `None` if an install cancelled it.
     pub(crate) async fn unless_replaced<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let installation = &self.shared.installation;
         installation.until_under_way(false).await;
@@ -142,7 +148,7 @@ mod tests {
     use crate::store::memory::MemoryBackend;
     use crate::store::tokens;
 
-    /// A store as a start finds it after these writes.
+    /// A store reloaded after committing these writes.
     async fn store(writes: Vec<Write>) -> Store<MemoryBackend> {
         let (backend, rules) = (MemoryBackend::default(), LeaseSettings::new(Duration::from_millis(100), 10));
         let store = Store::load(backend.clone(), rules).await.unwrap();

@@ -1,8 +1,9 @@
-//! Leases in the store: the replicated table beside the index, and the leader's lessor behind a lock of its own.
+//! Leases in the store: the replicated lease table next to the key index, and the leader's lessor under its own lock.
 //!
-//! Apply tells the lessor of every lease while it holds the store's lock, so the two never disagree; whoever renews takes the lessor's
-//! lock alone, for one look into a map, and so needs no queue, no wake and no turn of the driver. Invariant: the store's lock is
-//! taken before the lessor's, never after it.
+//! Apply updates the lessor while it holds the store's lock, so the two always agree. A renewal takes only the lessor's
+//! lock, for one map lookup, so it needs no queue, wakeup or driver step.
+//!
+//! Lock order: the store's lock before the lessor's.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
@@ -21,32 +22,33 @@ use super::backend::Backend;
 use crate::clock::Instant;
 use crate::mutants::mutated;
 
-/// How a member treats leases.
+/// A member's lease configuration.
 #[derive(Clone, Copy, Debug)]
 pub struct LeaseSettings {
-    /// The least time to live, in seconds.
+    /// The minimum TTL, in seconds.
     pub ttl_min: i64,
-    /// How often the lessor looks at its leases.
+    /// How often the lessor checks its leases.
     pub tick: Duration,
-    /// The lessor's durations.
+    /// The lessor's intervals and rate limits.
     pub pace: LessorConfig,
 }
 
-/// How often the time left of a long lease is remembered (etcd's interval), in milliseconds.
+/// How often the remaining TTL of a long lease is checkpointed, in milliseconds, as in etcd.
 const CHECKPOINT_INTERVAL: u64 = 300_000;
-/// The lessor looks at its leases at least so often (etcd's interval), in milliseconds.
+/// The longest interval between the lessor's checks, in milliseconds, as in etcd.
 const TICK_MAX: u64 = 500;
-/// Leases revoked in a second at most (etcd's rate).
+/// The maximum revocation rate, as in etcd.
 const REVOKES_PER_SECOND: u64 = 1000;
-/// Checkpoints in one entry at most (etcd's bound).
+/// The maximum number of checkpoints per entry, as in etcd.
 const CHECKPOINTS_MAX: usize = 1000;
-/// How long a request may take, two election timeouts apart, in milliseconds.
+/// The request timeout in milliseconds, excluding the two election timeouts that are added to it.
 const REQUEST_MILLIS: u64 = 5_000;
-/// How long a revocation that may be in the log, or a checkpoint, waits to be asked for again (etcd's interval), in milliseconds.
+/// The delay before a checkpoint, or a revocation that may already be in the log, is retried, in milliseconds, as in
+/// etcd.
 const RETRY: u64 = 3_000;
 
 impl LeaseSettings {
-    /// etcd's rules for a member with this heartbeat interval and so many of them in an election timeout.
+    /// etcd's settings for this heartbeat interval and an election timeout of `election_ticks` heartbeats.
     #[must_use]
     pub fn new(heartbeat: Duration, election_ticks: u64) -> Self {
         let heartbeat = u64::try_from(heartbeat.as_millis()).unwrap_or(u64::MAX).max(1);
@@ -68,10 +70,10 @@ impl LeaseSettings {
     }
 }
 
-/// The upper ends of the buckets of granted times to live are the powers of two up to this exponent.
+/// The number of buckets in the histogram of granted TTLs. Their upper bounds are powers of two, starting at 1 s.
 pub const TTL_BUCKETS: usize = 24;
 
-/// Counters of leases on this member, since start.
+/// This member's lease counters since process start.
 #[derive(Debug, Default)]
 pub struct LeaseCounts {
     /// Leases granted by apply.
@@ -80,11 +82,12 @@ pub struct LeaseCounts {
     pub revoked: AtomicU64,
     /// Renewals confirmed as the leader.
     pub renewed: AtomicU64,
-    /// Leases that this member, as the leader, revoked because they were over.
+    /// Expired leases that this member revoked as the leader.
     pub expired: AtomicU64,
-    /// Granted times to live up to 1, 2, 4, … seconds, each grant in the first bucket that holds it; longer ones in none.
+    /// Granted TTLs of up to 1, 2, 4, … seconds. Not cumulative: a grant counts in the first bucket that fits, and in
+    /// none if it is longer.
     pub ttl_buckets: [AtomicU64; TTL_BUCKETS],
-    /// The sum of granted times to live.
+    /// The sum of granted TTLs.
     pub ttl_seconds: AtomicU64,
 }
 
@@ -99,15 +102,15 @@ impl LeaseCounts {
     }
 }
 
-/// The member's lessor and what it needs.
+/// The member's lessor, with its settings, counters and clock.
 #[derive(Debug)]
 pub(super) struct LessorState {
     pub(super) rules: LeaseSettings,
     lessor: Mutex<Lessor>,
     counts: LeaseCounts,
-    /// Told of every grant.
+    /// Notified on every grant.
     granted: Notify,
-    /// The lessor's clock counts from here.
+    /// The zero point of the lessor's clock.
     epoch: Instant,
 }
 
@@ -125,7 +128,7 @@ impl LessorState {
         self.lessor.lock().expect("a panic ends the process")
     }
 
-    /// An entry of `term` wrote something: `table`, whose lock is held, and the lessor follow.
+    /// Applies a write from an entry of `term` to `table` and the lessor. The caller holds the store's lock.
     pub(super) fn on_write(&self, table: &mut LeaseTable, write: &Write, term: Term) {
         match write {
             Write::Lease(row) => {
@@ -149,38 +152,36 @@ impl LessorState {
 }
 
 impl<B: Backend> Store<B> {
-    /// How leases are treated.
     #[must_use]
     pub fn lease_rules(&self) -> &LeaseSettings {
         &self.shared.keeping.rules
     }
 
-    /// Counters of leases.
     #[must_use]
     pub fn lease_counts(&self) -> &LeaseCounts {
         &self.shared.keeping.counts
     }
 
-    /// A lease that exists.
+    /// Looks up a lease.
     #[must_use]
     pub fn lease(&self, id: LeaseId) -> Option<LeaseRow> {
         self.read().leases.get(id)
     }
 
-    /// The next keys of a lease after `after`, in key order, at most so many.
+    /// Up to `max` keys of a lease after `after`, in key order.
     #[must_use]
     pub fn lease_keys(&self, id: LeaseId, after: Option<&[u8]>, max: usize) -> Vec<Bytes> {
         self.read().leases.keys(id, after, max)
     }
 
-    /// All leases: the one that ends first in front where this member leads, by their ids elsewhere.
+    /// All leases, sorted by expiry on the leader and by ID on other members.
     #[must_use]
     pub fn leases(&self) -> Vec<LeaseId> {
         let by_deadline = self.shared.keeping.lessor().by_deadline();
         by_deadline.unwrap_or_else(|| self.read().leases.rows().map(|row| row.id).collect())
     }
 
-    /// What a lease that exists has left, in milliseconds; `None` also where this member does not keep leases.
+    /// A lease's remaining TTL in milliseconds. `None` if it does not exist or this member is not the primary lessor.
     #[must_use]
     pub fn lease_left(&self, id: LeaseId) -> Option<u64> {
         let keeping = &self.shared.keeping;
@@ -188,13 +189,13 @@ impl<B: Backend> Store<B> {
         lessor.remaining(id, keeping.now())
     }
 
-    /// Whether this member keeps the leases, as their leader.
+    /// Whether this member is the primary lessor, which tracks lease expiry as the leader.
     #[must_use]
     pub fn keeps_leases(&self) -> bool {
         self.shared.keeping.lessor().leading().is_some()
     }
 
-    /// Renews a lease, if it may be: see [`Renewal`].
+    /// Tries to renew a lease. See [`Renewal`].
     #[must_use]
     pub fn renew_lease(&self, id: LeaseId) -> Renewal {
         let keeping = &self.shared.keeping;
@@ -207,13 +208,13 @@ impl<B: Backend> Store<B> {
         renewal
     }
 
-    /// The lessor's time: when a proof of leadership is asked for, it counts from here.
+    /// The lessor's clock, in milliseconds. A leadership confirmation is valid from the time at which it was requested.
     #[must_use]
     pub fn lease_time(&self) -> u64 {
         self.shared.keeping.now()
     }
 
-    /// Leadership in `term` was proved by a question asked at `asked`.
+    /// A ReadIndex request sent at `asked` confirmed leadership in `term`.
     pub fn on_leadership_proved(&self, term: Term, asked: u64) {
         let state = self.read();
         let keeping = &self.shared.keeping;
@@ -223,12 +224,14 @@ impl<B: Backend> Store<B> {
         }
     }
 
-    /// Waits until a lease is granted, or was since somebody waited last. One may wait.
+    /// Waits until a lease is granted. Returns immediately if one was granted since the last call. Supports only one
+    /// waiter.
     pub(crate) async fn lease_granted(&self) {
         self.shared.keeping.granted.notified().await;
     }
 
-    /// Does something with the lessor and its time, under its lock. Nothing of the store may be touched meanwhile.
+    /// Calls `act` with the locked lessor and its current time. The closure must not access the store, because of the
+    /// lock order.
     pub(crate) fn with_lessor<T>(&self, act: impl FnOnce(&mut Lessor, u64) -> T) -> T {
         let keeping = &self.shared.keeping;
         let mut lessor = keeping.lessor();
@@ -248,10 +251,10 @@ pub fn encode_lease(row: &LeaseRow) -> Bytes {
     leasepb::Lease { id: row.id.0, ttl: row.ttl, remaining_ttl: row.remaining }.encode_to_vec().into()
 }
 
-/// Reads a lease's row.
+/// Decodes a lease's row.
 ///
 /// # Errors
-/// These are no such bytes; the text says why.
+/// A description of why the row is invalid.
 pub fn decode_lease(key: &[u8], value: &[u8]) -> Result<LeaseRow, String> {
     let lease = leasepb::Lease::decode(value).map_err(|error| error.to_string())?;
     let row = LeaseRow { id: LeaseId(lease.id), ttl: lease.ttl, remaining: lease.remaining_ttl };

@@ -1,7 +1,8 @@
-//! The store in production: LMDB through heed, under `member/lmdb/`.
+//! The production backend: LMDB through heed, in `member/lmdb/`.
 //!
-//! The map is sized once at open and does not limit the data; the quota is another matter. Read transactions live for one call, but for those of a copy. The file is checked
-//! by [`super::meta`] before LMDB maps it, because LMDB trusts what it maps.
+//! The memory map is sized once at open and is not the limit on the data; the quota is enforced separately. Read
+//! transactions last for one call, except those of a snapshot. [`super::meta`] validates the file before LMDB maps it,
+//! because LMDB trusts what it maps.
 
 mod generation;
 mod replaced;
@@ -24,41 +25,43 @@ use super::buckets::Bucket;
 use crate::disk::RealDisk;
 use crate::fault::{Fault, Obstacle};
 
-/// What follows the store's own name in the name of a copy's directory; then comes a number, because one process opens a directory once.
+/// A copy's directory is named after the store's, plus this suffix and a number. The number is needed because a process
+/// can open a directory only once.
 const COPY_SUFFIX: &str = ".copy-";
 
-/// The store. Clones share it.
+/// The LMDB backend. Clones share it.
 #[derive(Clone)]
 pub struct Lmdb {
     shared: Arc<Shared>,
 }
 
 struct Shared {
-    /// Where the store is found at the next start.
+    /// The directory that the next start opens.
     home: PathBuf,
     generation: RwLock<Arc<Generation>>,
     copies: AtomicU64,
-    /// Those before it that still have room to give back.
+    /// Replaced generations whose disk space is not yet reclaimed.
     replaced: Mutex<VecDeque<Replaced>>,
 }
 
 /// A read transaction, and the environment that it reads.
 pub struct LmdbFrozen {
-    // In this order: whoever finds the generation unread may rely on no transaction being left of it.
+    // Drop order matters: once a generation has no other references, none of its transactions may remain open.
     transaction: RoTxn<'static, WithoutTls>,
     generation: Arc<Generation>,
 }
 
 impl Lmdb {
-    /// Opens the store in `directory`, which exists, creates its tables where they are missing, and removes copies that an earlier process left.
+    /// Opens the store in the existing `directory`, creates missing buckets, and removes copies left by a previous
+    /// process.
     ///
     /// # Errors
-    /// [`Fault::Corrupt`] if the file cannot be one that LMDB wrote; [`Fault::Store`] if LMDB refuses.
+    /// [`Fault::Corrupt`] if the file is not a valid LMDB file, or [`Fault::Store`] if LMDB fails to open it.
     pub fn open(directory: &Path) -> Result<Self, Fault> {
         Self::open_on(RealDisk::default(), directory)
     }
 
-    /// The same, with as much made durable as this disk does.
+    /// Like [`Self::open`], but skips fsync if `disk` does.
     ///
     /// # Errors
     /// As [`Self::open`].
@@ -83,7 +86,7 @@ impl Lmdb {
         self.shared.replaced.lock().expect("a panic ends the process")
     }
 
-    /// The name of a copy's directory up to its number.
+    /// The name of a copy's directory, without its number.
     fn copy_prefix(&self) -> String {
         let name = self.shared.home.file_name().unwrap_or_default().to_string_lossy();
         format!("{name}{COPY_SUFFIX}")
@@ -140,7 +143,7 @@ impl Backend for Lmdb {
     }
 
     fn open_transactions(&self) -> usize {
-        // Each holds a reference, as do the store itself and this call.
+        // Each transaction holds a reference, as do the store itself and this call.
         Arc::strong_count(&self.generation()).saturating_sub(2)
     }
 
@@ -179,7 +182,7 @@ impl Backend for Lmdb {
 
     fn switch_to(&self, copy: Self) {
         let next = copy.generation();
-        // Readers wait for the exchange, and not for what becomes of the earlier one.
+        // Readers wait only for the swap, not for the cleanup of the old generation.
         let before = std::mem::replace(&mut *self.shared.generation.write().expect("a panic ends the process"), next);
         self.replaced().push_back(Replaced::Read(before));
     }
@@ -193,7 +196,7 @@ impl Backend for Lmdb {
                 if release == Release::Done && !others.is_empty() { Release::More } else { release }
             }
             Err(error) => {
-                // Nothing in it counts any more; the system takes the rest when it is closed.
+                // Its contents are obsolete, and closing the file frees the remaining space.
                 tracing::warn!(%error, "cannot give back the room of the earlier store bit by bit");
                 Release::More
             }
@@ -207,7 +210,7 @@ impl Backend for Lmdb {
         let parent = to.parent().unwrap_or(to);
         let sync = fs::File::open(parent).and_then(|directory| directory.sync_all());
         sync.map_err(Fault::disk("sync", parent))?;
-        // Nothing but LMDB's lock file is left there, and the next start would remove it too.
+        // Only LMDB's lock file remains there. If this fails, the next start removes it.
         let _ = fs::remove_dir_all(directory);
         Ok(())
     }
@@ -215,7 +218,7 @@ impl Backend for Lmdb {
     async fn discard(&self, copy: Self) {
         let directory = copy.generation().directory.clone();
         drop(copy);
-        // The next start removes what cannot be removed now.
+        // If this fails, the next start removes it.
         let _ = fs::remove_dir_all(directory);
     }
 }
@@ -246,7 +249,7 @@ fn scan(
     Ok(())
 }
 
-/// What came of a transaction whose room was taken, or not.
+/// Runs `write` if its disk space was reserved, and classifies the result.
 fn committed(
     generation: &Generation,
     reserved: std::io::Result<()>,
@@ -267,7 +270,7 @@ fn is_full(error: &std::io::Error) -> bool {
     Obstacle::of(error) == Some(Obstacle::NoRoom)
 }
 
-/// No key is empty, and LMDB refuses an empty one as a bound.
+/// Keys are never empty, and LMDB rejects an empty key as a bound.
 fn from_first_key(start: Bound<&[u8]>) -> Bound<&[u8]> {
     match start {
         Bound::Included(b"") | Bound::Excluded(b"") => Bound::Unbounded,
@@ -275,7 +278,7 @@ fn from_first_key(start: Bound<&[u8]>) -> Bound<&[u8]> {
     }
 }
 
-/// LMDB asserts on inverted ranges in some versions; an empty slice needs no look.
+/// Some LMDB versions assert on inverted ranges, and an empty range needs no scan.
 fn is_empty(slice: &Slice<'_>) -> bool {
     match (slice.start, slice.end) {
         (_, Bound::Included(b"") | Bound::Excluded(b"")) => true,
@@ -292,7 +295,7 @@ mod tests {
 
     use super::*;
 
-    /// What a machine seldom does. Each is told with the file, and only a failed allocation is retried.
+    /// Each of these rare failures is reported with the file's path, and only a failed allocation is retried.
     #[test]
     fn what_ends_a_commit_is_told_with_its_file() {
         let directory = tempfile::tempdir().expect("a directory");

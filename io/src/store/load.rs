@@ -1,6 +1,9 @@
-//! Opening the store: one scan of the rows rebuilds the key index, unless that was saved; the tables give membership and marks.
+//! Loads the store's in-memory state from the backend.
 //!
-//! Every row is checked as it is read; a row that etcd's rules forbid is a typed error, and nothing is written while loading.
+//! One scan of the rows rebuilds the key index, unless a saved index is available. The other tables provide the
+//! membership, the applied index and the compaction revisions.
+//!
+//! Every row is validated as it is read, and one that violates etcd's rules yields a typed error. Loading never writes.
 
 use std::ops::Bound;
 use std::sync::atomic::AtomicU64;
@@ -32,23 +35,23 @@ use crate::stats::StoreStats;
 use crate::turn;
 
 impl<B: Backend> Store<B> {
-    /// Opens what `backend` holds.
+    /// Loads the store from `backend`.
     ///
     /// # Errors
-    /// The backend failed, or a row is not what this version may find.
+    /// The backend failed, or a row is invalid for this version.
     pub async fn load(backend: B, rules: LeaseSettings) -> Result<Self, Fault> {
         Self::load_in_steps_of(IndexLoader::ROWS_MAX, backend, rules, None).await
     }
 
-    /// The same while the member serves: other threads go first, again and again.
+    /// Like [`Self::load`], but periodically yields the CPU to other threads. Used while the member is serving.
     pub(crate) async fn load_in_turns(backend: B, rules: LeaseSettings) -> Result<Self, Fault> {
         Self::load_with((IndexLoader::ROWS_MAX, turn::yield_processor), backend, rules, None).await
     }
 
-    /// The same, with so many rows worked into the index at a time, or none if `saved` is of this store.
+    /// Like [`Self::load`], but indexes `rows_max` rows per batch. Skips the scan if `saved` matches this store.
     ///
     /// # Errors
-    /// As above.
+    /// The backend failed, or a row is invalid for this version.
     pub async fn load_in_steps_of(
         rows_max: usize,
         backend: B,
@@ -73,7 +76,7 @@ impl<B: Backend> Store<B> {
                 (saved.index, saved.revision, "file")
             }
             outdated => {
-                // Before the other one takes as much memory.
+                // Free the outdated index before building another of the same size.
                 drop(outdated);
                 let rows = IndexLoader::in_steps_of(rows_max).in_turns(between_turns);
                 let (index, last) = load_index(rows, &backend, &mut leases)?;
@@ -93,7 +96,7 @@ impl<B: Backend> Store<B> {
             alarms: Arc::new(load_alarms(&backend)?),
             auth: Arc::new(auth::load(&backend)?),
             leases,
-            // A compaction may have removed the newest rows, tombstones (etcd issue 17780).
+            // A compaction may have removed the newest rows if they were tombstones (etcd issue 17780).
             current: last.max(scheduled).max(finished).max(1),
             compactions: Compactions::restored(scheduled, finished),
             storage_version: version_row(&backend, Bucket::Meta, buckets::STORAGE_VERSION)?,
@@ -124,7 +127,7 @@ impl<B: Backend> Store<B> {
 
 #[cfg(mutants)]
 impl<B: Backend> Store<B> {
-    /// Carries the bugs of a start out on a store that was just loaded.
+    /// Injects the startup mutants into a freshly loaded store.
     pub(crate) fn spoil(&self) -> Result<(), Fault> {
         use crate::mutants::mutated;
         let finished = revision_row(&self.shared.backend, buckets::FINISHED_COMPACTION)?.unwrap_or(-1);
@@ -146,7 +149,7 @@ fn damaged(what: &str, cause: impl std::fmt::Display) -> Fault {
     Fault::Store { action: "load", cause: format!("{what}: {cause}") }
 }
 
-/// A key for an error text: what is too long is cut.
+/// Formats a key for an error message, truncating it if it is long.
 fn shown(key: &[u8]) -> String {
     const SHOWN_BYTES: usize = 32;
     let start = key[..key.len().min(SHOWN_BYTES)].escape_ascii().to_string();
@@ -182,7 +185,8 @@ fn load_leases<B: Backend>(backend: &B) -> Result<LeaseTable, Fault> {
     broken.map_or(Ok(leases), Err)
 }
 
-/// One pass over the rows, in revision order; keys are attached to their leases on the way. Returns the newest main revision.
+/// Builds the key index in one pass over the rows in revision order, attaching keys to their leases. Also returns the
+/// newest main revision.
 fn load_index<B: Backend>(
     mut rows: IndexLoader,
     backend: &B,
@@ -207,7 +211,7 @@ fn load_index<B: Backend>(
 }
 
 fn load_row(rows: &mut IndexLoader, leases: &mut LeaseTable, key: &[u8], value: &[u8]) -> Result<i64, String> {
-    // Every write has a positive revision; a scan shows a negative one behind all others.
+    // Every write has a positive revision. A negative one sorts after all others in a scan.
     let (revision, kind) = RevisionKey::parse(key).filter(|(revision, _)| revision.main > 0).ok_or("not a revision")?;
     let whole;
     let head = match RowHead::read(value) {
@@ -230,7 +234,7 @@ fn load_row(rows: &mut IndexLoader, leases: &mut LeaseTable, key: &[u8], value: 
     Ok(revision.main)
 }
 
-/// Rows are worked in many at a time, so this may be an earlier one than the last that was read.
+/// Rows are indexed in batches, so the offending row may precede the one read last.
 fn misplaced(found: MisplacedRow) -> String {
     format!("{:?} at revision {}_{}", found.why, found.at.main, found.at.sub)
 }

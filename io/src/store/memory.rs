@@ -1,4 +1,4 @@
-//! A backend in memory: for tests, and the durable half of the simulator's crashing store.
+//! An in-memory backend, used by tests and as the durable state of the simulator's crashable store.
 
 use std::collections::BTreeMap;
 use std::ops::RangeBounds;
@@ -13,23 +13,22 @@ use super::buckets::Bucket;
 use crate::disk::{Access, Disk, File as _, exists, read_all};
 use crate::fault::Fault;
 
-/// Tables as one ordered map.
+/// All tables in one ordered map.
 pub type Tables = BTreeMap<(Bucket, Bytes), Bytes>;
 
-/// A backend whose commits cannot fail. Clones share it.
+/// A backend whose commits cannot fail. Clones share the same tables.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryBackend {
     tables: Arc<Mutex<Tables>>,
 }
 
 impl MemoryBackend {
-    /// A backend that holds `tables`.
     #[must_use]
     pub fn holding(tables: Tables) -> Self {
         Self { tables: Arc::new(Mutex::new(tables)) }
     }
 
-    /// A copy of everything it holds.
+    /// Returns a copy of all tables.
     #[must_use]
     pub fn tables(&self) -> Tables {
         self.lock().clone()
@@ -40,23 +39,23 @@ impl MemoryBackend {
     }
 }
 
-/// Stores in memory, each of which belongs to a file as LMDB's does: it gets its name and loses it with its directory.
+/// A set of in-memory stores. As with LMDB, each is tied to a file, so it is renamed and deleted with its directory.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryStores {
     stores: Arc<Mutex<Vec<MemoryBackend>>>,
 }
 
 impl MemoryStores {
-    /// Stores of which the first holds `tables`: the one of every file that no store here has made.
+    /// Creates a set whose first store contains `tables`. Any file that this set did not create opens that store.
     #[must_use]
     pub fn holding(tables: Tables) -> Self {
         Self { stores: Arc::new(Mutex::new(vec![MemoryBackend::holding(tables)])) }
     }
 
-    /// Opens the store in `directory`, or makes one.
+    /// Opens the store in `directory`, creating it if it does not exist.
     ///
     /// # Errors
-    /// The disk failed.
+    /// A disk operation failed.
     pub async fn open<D: Disk>(&self, disk: &D, directory: &Path) -> Result<MemoryBackend, Fault> {
         let path = directory.join("data.mdb");
         if exists(disk, &path).await.map_err(Fault::disk("look for", &path))? {
@@ -83,10 +82,9 @@ impl MemoryStores {
     }
 }
 
-/// Before the number of the store that a file stands for.
+/// A placeholder file contains this prefix, followed by the index of its store.
 const STORE_FILE: &[u8] = b"store in memory ";
 
-/// What `batch` makes of `tables`.
 pub fn apply_batch(tables: &mut Tables, batch: &Batch) {
     for row in &batch.rows {
         let mut value = Vec::new();
@@ -107,7 +105,7 @@ pub fn apply_batch(tables: &mut Tables, batch: &Batch) {
     }
 }
 
-/// Shows the rows of `slice`.
+/// Visits the rows of `slice` in key order.
 pub fn scan_tables(tables: &Tables, slice: Slice<'_>, visit: &mut dyn FnMut(&[u8], &[u8]) -> Visit) {
     for ((bucket, key), value) in tables {
         let inside = *bucket == slice.bucket && RangeBounds::<[u8]>::contains(&(slice.start, slice.end), key.as_ref());
@@ -117,7 +115,7 @@ pub fn scan_tables(tables: &Tables, slice: Slice<'_>, visit: &mut dyn FnMut(&[u8
     }
 }
 
-/// A copy of the tables.
+/// A point-in-time copy of the tables.
 #[derive(Debug)]
 pub struct MemoryFrozen(Tables);
 
@@ -180,7 +178,7 @@ impl Backend for MemoryBackend {
     }
 
     async fn detach(&self, _: &Self, to: &Path) -> Result<(), Fault> {
-        // It has no file that could get a name.
+        // There is no file to rename.
         Err(Fault::disk("rename", to)(std::io::ErrorKind::Unsupported.into()))
     }
 

@@ -1,7 +1,8 @@
-//! A look at an LMDB file before LMDB maps it.
+//! Validates an LMDB file before LMDB maps it.
 //!
-//! LMDB trusts its meta pages and its file's length: a truncated file would end the process with SIGBUS. So both metas, the page size and the
-//! tree roots are checked here first, on plain bytes. Damage inside tree pages is beyond this check; hashes between members find that.
+//! LMDB trusts its meta pages and the file length, so a truncated file would kill the process with SIGBUS. This module
+//! first checks both meta pages, the page size and the tree roots with ordinary reads. It does not detect corruption
+//! inside tree pages; hash comparison between members does.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read};
@@ -15,27 +16,26 @@ const DATA_VERSION: u32 = 1;
 const PAGE_HEADER_BYTES: usize = 16;
 const META_BYTES: usize = 136;
 const META_FLAG: u16 = 0x08;
-/// A branch or a leaf.
+/// Flags of a branch page or a leaf page.
 const NODE_FLAGS: u16 = 0x03;
 const NO_PAGE: u64 = u64::MAX;
 
-/// The part of a meta page that must make sense before the file is mapped.
+/// The fields of a meta page that must be valid before the file is mapped.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Meta {
-    /// Bytes in a page.
     pub page_bytes: u32,
     /// Root pages of the free list and the main tree.
     pub roots: [u64; 2],
     /// The last page ever used.
     pub last_page: u64,
-    /// The transaction that wrote this meta.
+    /// ID of the transaction that wrote this meta page.
     pub transaction: u64,
 }
 
-/// Checks the file at `path`. A file that is absent or empty is fine: LMDB will write it.
+/// Validates the file at `path`. A missing or empty file is valid, because LMDB will initialize it.
 ///
 /// # Errors
-/// [`Fault::Corrupt`] with the offset and what is wrong there; [`Fault::Disk`] if it cannot be read.
+/// [`Fault::Corrupt`] with the offset and cause; [`Fault::Disk`] if the file cannot be read.
 pub fn check(path: &Path) -> Result<(), Fault> {
     let mut file = match File::open(path) {
         Ok(file) => file,
@@ -61,14 +61,14 @@ pub fn check(path: &Path) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Whether a page knows its own number and is a node of a tree.
+/// Whether the page header contains the expected page number and marks a branch or leaf page.
 fn is_root(header: &[u8; PAGE_HEADER_BYTES], root: u64) -> bool {
     let (number, flags) = header.split_at(8);
     let kind = u16::from_ne_bytes([flags[2], flags[3]]);
     number == root.to_ne_bytes() && kind != 0 && kind & !NODE_FLAGS == 0
 }
 
-/// Checks the head of a file of `len` bytes; the newer of the two metas is the one that LMDB would use.
+/// Validates the start of a file of `len` bytes. Returns the newer meta page, which is the one LMDB would use.
 fn check_bytes(head: &[u8], len: u64) -> Result<Meta, (u64, String)> {
     let first = parse(head).map_err(|cause| (0, format!("meta page 0: {cause}")))?;
     let page_bytes = first.page_bytes as usize;

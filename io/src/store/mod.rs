@@ -1,10 +1,16 @@
-//! The store: the key index in memory, what is not yet durable above it, and the backend below.
+//! The store: an in-memory key index, an overlay of writes that are not yet durable, and the backend.
 //!
-//! One writer, the applier, absorbs outcomes; many readers look at points of history through [`ReadView`]. Index and overlay stand behind one
-//! lock that is held for one command or one bounded chunk, never across an await and never while the backend is read.
+//! The applier is the only writer. Any number of readers access a revision through [`ReadView`]. One lock guards the
+//! index and the overlay. It is held for one command or one bounded chunk, never across an await or a backend read.
 //!
-//! Reading order: [`buckets`] (etcd's tables), [`batch`], [`overlay`], [`backend`] (the trait), [`lmdb`], [`memory`], [`leases`],
-//! [`auth`], [`tokens`], [`tenants`], [`load`] and [`index_file`] (start-up), [`hash`], [`compaction`], [`online_copy`] (defragmentation), [`export`] and [`export_stream`] (as etcd's file), [`row_stream`] (as rows), `install` (a leader's store), [`recent_revisions`] and [`history`] (what watchers read).
+//! Suggested reading order:
+//!
+//! - Storage: [`buckets`] (etcd's tables), [`batch`], [`overlay`], [`backend`] (the trait), [`lmdb`], [`memory`]
+//! - State: [`leases`], [`auth`], [`tokens`], [`tenants`]
+//! - Startup: [`load`], [`index_file`]
+//! - Maintenance: [`hash`], [`compaction`], [`online_copy`] (defragmentation)
+//! - Snapshots: [`export`] and [`export_stream`] (etcd's format), [`row_stream`] (as rows), `install` (from a leader)
+//! - Watches: [`recent_revisions`], [`history`]
 
 pub mod auth;
 pub mod backend;
@@ -59,19 +65,19 @@ use crate::codec::{downgrade, member};
 use crate::fault::Fault;
 use crate::stats::StoreStats;
 
-/// The version of this layout: what `meta/storageVersion` says once the cluster has agreed on one.
+/// The newest storage version. Written to `meta/storageVersion` once the cluster has agreed on its version.
 pub const STORAGE_VERSION: Version = Version::new(3, 7, 0);
-/// The oldest that has a name. The layouts from there on differ in nothing but that.
+/// The oldest storage version. Layouts from this one on differ only in their version number.
 pub const STORAGE_VERSION_LEAST: Version = Version::new(3, 6, 0);
 
-/// The version of the layout in a cluster of this version, as etcd's stores follow it. An older cluster's has none.
+/// The storage version for a cluster version, following etcd. `None` for clusters that predate storage versions.
 #[must_use]
 pub fn layout_of(cluster: Version) -> Option<Version> {
     let layout = Version::new(cluster.major, cluster.minor, 0).min(STORAGE_VERSION);
     (STORAGE_VERSION_LEAST <= layout).then_some(layout)
 }
 
-/// A handle on the store. Clones share it.
+/// A handle to the store. Clones share the same state.
 pub struct Store<B> {
     shared: Arc<Shared<B>>,
 }
@@ -85,7 +91,7 @@ impl<B> Clone for Store<B> {
 struct Shared<B> {
     backend: B,
     state: RwLock<State>,
-    /// Told when a compaction is applied.
+    /// Notified when a compaction is applied.
     compacted: Notify,
     keeping: LessorState,
     tokens: Tokens,
@@ -94,16 +100,15 @@ struct Shared<B> {
     allocated: AtomicU64,
     in_use: AtomicU64,
     stats: StoreStats,
-    /// Rings when there is news for those who watch.
+    /// Notifies watchers of new revisions.
     news: recent_revisions::News,
-    /// Rows that a start works into the index in one step.
+    /// Number of rows indexed per batch at startup.
     rows_at_once: usize,
 }
 
-/// What the lock guards.
 struct State {
     index: KeyIndex,
-    /// How many writes of the entry being applied are in the index already; see [`Store::index_ahead`].
+    /// Number of writes of the current entry that are already indexed; see [`Store::index_ahead`].
     indexed_ahead: usize,
     overlay: Overlay,
     recent: RecentRevisions,
@@ -117,13 +122,13 @@ struct State {
 }
 
 impl<B: Backend> Store<B> {
-    /// The backend, for what is below the overlay.
+    /// The backend. Reads through it bypass the overlay.
     #[must_use]
     pub fn backend(&self) -> &B {
         &self.shared.backend
     }
 
-    /// The store's revision.
+    /// The current revision.
     #[must_use]
     pub fn current(&self) -> i64 {
         self.read().current
@@ -135,59 +140,57 @@ impl<B: Backend> Store<B> {
         self.read().compactions.compacted()
     }
 
-    /// Who belongs to the cluster now.
     #[must_use]
     pub fn membership(&self) -> Arc<Membership> {
         Arc::clone(&self.read().membership)
     }
 
-    /// Sets how many members may only listen.
+    /// Sets the maximum number of learners.
     pub fn limit_learners(&self, learners_max: usize) {
         Arc::make_mut(&mut self.write().membership).limit_learners(learners_max);
     }
 
-    /// Which alarms are raised now.
+    /// The active alarms.
     #[must_use]
     pub fn alarms(&self) -> Arc<Alarms> {
         Arc::clone(&self.read().alarms)
     }
 
-    /// Users and roles, and whether they count.
+    /// Users, roles and whether authentication is enabled.
     #[must_use]
     pub fn auth(&self) -> Arc<AuthStore> {
         Arc::clone(&self.read().auth)
     }
 
-    /// Whether authentication is on.
     #[must_use]
     pub fn is_auth_enabled(&self) -> bool {
         self.read().auth.is_enabled()
     }
 
-    /// Whose simple token this is, if anybody's. It lives on from now.
+    /// Returns the user of a valid simple token and refreshes the token's TTL.
     #[must_use]
     pub fn user_of_token(&self, token: &str) -> Option<String> {
         self.shared.tokens.user(token)
     }
 
-    /// Sets how long a simple token lives that nobody uses.
+    /// Sets how long an unused simple token stays valid.
     pub fn set_token_ttl(&self, ttl: Duration) {
         self.shared.tokens.set_ttl(ttl);
     }
 
-    /// The version of the layout, once decided.
+    /// The storage version, or `None` if it is not set yet.
     #[must_use]
     pub fn storage_version(&self) -> Option<Version> {
         self.read().storage_version
     }
 
-    /// The log position that everything readable here comes from.
+    /// The Raft log position of the last applied entry.
     #[must_use]
     pub fn applied(&self) -> Applied {
         self.write().overlay.open().applied
     }
 
-    /// The size after the last commit.
+    /// The backend's size after the last commit.
     #[must_use]
     pub fn size(&self) -> Size {
         Size {
@@ -196,19 +199,18 @@ impl<B: Backend> Store<B> {
         }
     }
 
-    /// What is counted.
     #[must_use]
     pub fn stats(&self) -> &StoreStats {
         &self.shared.stats
     }
 
-    /// Keys that are alive now.
+    /// The number of live keys at the current revision.
     #[must_use]
     pub fn live_keys(&self) -> usize {
         self.read().index.live()
     }
 
-    /// A view of the present for one command or one read.
+    /// Returns a view of the current state for one command or one read.
     #[must_use]
     pub fn view(&self) -> ReadView<B> {
         let state = self.read();
@@ -218,10 +220,10 @@ impl<B: Backend> Store<B> {
         ReadView { store: self.clone(), membership, alarms, auth, pin }
     }
 
-    /// Adds about `keys` more changes of a large entry to the index, and returns whether all of `writes` are there now.
+    /// Indexes about `keys` more changes of a large entry, and returns whether all of `writes` are now indexed.
     ///
-    /// Readers never look beyond the store's revision, so nothing is visible before [`Self::absorb`]. Done there at
-    /// once, a delete of millions of keys would hold the lock, and with it heartbeats and reads, for seconds.
+    /// Readers never read past the store's revision, so nothing is visible before [`Store::absorb`]. Indexing a delete
+    /// of millions of keys there in one go would hold the lock for seconds, blocking heartbeats and reads.
     pub(crate) fn index_ahead(&self, writes: &[Write], mut keys: usize) -> bool {
         let mut state = self.write();
         while let Some(write) = writes.get(state.indexed_ahead).filter(|_| 0 < keys) {
@@ -231,8 +233,8 @@ impl<B: Backend> Store<B> {
         state.indexed_ahead == writes.len()
     }
 
-    /// Takes in what one entry wrote; the entry's place goes with it into the same transaction. The events are there for watchers from the moment on
-    /// at which reads see the revision, and not before.
+    /// Applies the writes of one entry. The entry's index and term are committed in the same transaction. Watchers see
+    /// the events at the same moment as reads see the revision, never earlier.
     pub(crate) fn absorb(&self, writes: Vec<Write>, events: &[Event], index: Index, term: Term) {
         let mut state = self.write();
         let before = state.overlay.open().applied;
@@ -254,36 +256,35 @@ impl<B: Backend> Store<B> {
         }
     }
 
-    /// Operations and row bytes that are not durable yet.
+    /// The number of operations and of row bytes that are not yet durable.
     #[must_use]
     pub fn pending(&self) -> (usize, usize) {
         self.read().overlay.pending()
     }
 
-    /// Changes in the batch being filled, and whether another one is on its way.
+    /// The number of operations in the open batch, and whether another batch is being committed.
     pub(crate) fn open_batch(&self) -> (usize, bool) {
         let state = self.read();
         (state.overlay.open_operations(), state.overlay.is_committing())
     }
 
-    /// Closes the batch being filled.
+    /// Closes the open batch for commit.
     pub(crate) fn seal(&self) -> Arc<Batch> {
         self.write().overlay.seal()
     }
 
-    /// Forgets the sealed batch: it is durable, and the backend has this size now.
+    /// Drops the sealed batch once it is durable, and records the backend's new size.
     pub(crate) fn retire(&self, size: Size) {
         self.write().overlay.retire();
         self.tell_size(size);
     }
 
-    /// The backend has this size now.
     pub(crate) fn tell_size(&self, size: Size) {
         self.shared.allocated.store(size.allocated, Ordering::Relaxed);
         self.shared.in_use.store(size.in_use, Ordering::Relaxed);
     }
 
-    /// One row of a table, as it is now.
+    /// Reads the current value of a table row, checking the overlay first.
     ///
     /// # Errors
     /// The backend failed.
@@ -386,7 +387,7 @@ impl State {
     }
 }
 
-/// The store as the engine's rules see it. Row and index answers for a fixed point do not change while it lives.
+/// The state machine's view of the store. Row and index lookups at a fixed revision are stable while the view exists.
 pub struct ReadView<B> {
     store: Store<B>,
     membership: Arc<Membership>,
@@ -396,7 +397,7 @@ pub struct ReadView<B> {
 }
 
 impl<B> ReadView<B> {
-    /// Keeps the rows that this view sees, for as long as a compaction may wait.
+    /// Returns a pin that preserves the rows visible to this view, for as long as a compaction is allowed to wait.
     #[must_use]
     pub fn pin(&self) -> Pin {
         self.pin.clone()

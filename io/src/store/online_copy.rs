@@ -1,7 +1,8 @@
-//! Copying the store into a fresh one while batches go on being committed: what defragmentation is made of.
+//! Copies the store into a fresh one while batches continue to be committed. Defragmentation is built on this.
 //!
-//! The copy goes through the tables in order, a bounded chunk at a time, each chunk one durable transaction. Everything up to the place reached is equal in both stores, so a batch
-//! is carried over as far as it lies before the place, and what lies behind is met on the way. Nothing is held open between two chunks, and nothing gathers in memory.
+//! The copy walks the tables in order, one bounded chunk per durable transaction. Both stores are equal up to the
+//! cursor. Changes of a committed batch that lie before the cursor are applied to the copy as well, and later chunks
+//! pick up the rest. No transaction stays open between chunks, and nothing accumulates in memory.
 
 use std::time::Duration;
 
@@ -13,47 +14,47 @@ use super::buckets::Bucket;
 use super::cursor::Cursor;
 use crate::fault::Fault;
 
-/// How long after a write its clients count as being at work.
+/// How long after a write the store still counts as busy.
 const AT_WORK: Duration = Duration::from_millis(500);
-/// The least rest between two chunks.
+/// Minimum pause between chunks.
 const REST_LEAST: Duration = Duration::from_millis(1);
 
-/// A chunk.
+/// Size limits for one chunk.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Chunk {
-    /// Rows at the most.
+    /// Maximum number of rows.
     pub rows: usize,
-    /// Bytes of keys and values, but for the last row.
+    /// Maximum bytes of keys and values. The last row may exceed it.
     pub bytes: usize,
 }
 
 impl Chunk {
-    /// Done in about a millisecond, its sync included: so long may a sync of the log have to wait for it.
+    /// Takes about a millisecond including its fsync, which bounds how long a WAL fsync waits behind it.
     pub const USUAL: Self = Self { rows: 1_024, bytes: 256 << 10 };
 
-    /// Whether a scan goes on once the chunk has so many rows and bytes.
+    /// Whether a scan continues after collecting `rows` rows and `bytes` bytes.
     pub(super) const fn visit_after(self, rows: usize, bytes: usize) -> Visit {
         if rows < self.rows && bytes < self.bytes { Visit::More } else { Visit::Enough }
     }
 }
 
-/// How long the disk and the processor rest between two chunks.
+/// How long to pause between chunks, to limit disk and CPU usage.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum CopyPause {
-    /// Somebody else works: three times as long as the chunk took.
+    /// The store is busy: pause for three times as long as the chunk took.
     Long,
-    /// Nobody does.
+    /// The store is idle: pause for a quarter as long as the chunk took.
     Short,
 }
 
 impl CopyPause {
-    /// The rest when the last write was so long ago.
+    /// Chooses the pause from the time since the last write.
     #[must_use]
     pub fn since(written: Duration) -> Self {
         if written < AT_WORK { Self::Long } else { Self::Short }
     }
 
-    /// The rest after a chunk that took so long.
+    /// The length of the pause, given how long the chunk took.
     #[must_use]
     pub fn after(self, took: Duration) -> Duration {
         let rest = match self {
@@ -64,45 +65,44 @@ impl CopyPause {
     }
 }
 
-/// Where a copy stands after a chunk.
+/// The state of a copy after a chunk.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum CopyProgress {
     /// There is more to copy.
     More,
-    /// The copy is equal to the store, until the next batch.
+    /// The copy matches the store until the next batch is committed.
     Equal,
 }
 
-/// Why a copy came to nothing.
 #[derive(Debug)]
 pub enum Failed {
-    /// The copy could not be written; the store itself is as it was.
+    /// The copy could not be written. The store itself is unchanged.
     Copy(String),
     /// The store could not be read.
     Store(Fault),
 }
 
-/// A copy under way.
+/// A copy in progress.
 pub struct OnlineCopy<B> {
     copy: B,
-    /// Before it, both stores are equal.
+    /// Both stores are equal up to this position.
     cursor: Cursor,
 }
 
 impl<B: Backend> OnlineCopy<B> {
-    /// Begins a copy of `store`.
+    /// Starts a copy of `store`.
     ///
     /// # Errors
-    /// There is no place for it.
+    /// The destination cannot be created.
     pub async fn begin(store: &B) -> Result<Self, Failed> {
         let copy = store.beside().await.map_err(|fault| Failed::Copy(fault.to_string()))?;
         Ok(Self { copy, cursor: Cursor::default() })
     }
 
-    /// Copies a chunk.
+    /// Copies one chunk.
     ///
     /// # Errors
-    /// The copy cannot be written, or the store not be read.
+    /// The copy cannot be written or the store cannot be read.
     pub async fn advance(&mut self, store: &B, chunk: Chunk) -> Result<CopyProgress, Failed> {
         let (mut rows, mut bytes) = (Vec::new(), 0);
         while let Some(bucket) = self.cursor.table() {
@@ -123,7 +123,7 @@ impl<B: Backend> OnlineCopy<B> {
         Ok(if self.cursor.table().is_none() { CopyProgress::Equal } else { CopyProgress::More })
     }
 
-    /// Carries over what the store has just committed.
+    /// Applies a batch that the store has just committed to the part that is already copied.
     ///
     /// # Errors
     /// The copy cannot be written.
@@ -147,7 +147,7 @@ impl<B: Backend> OnlineCopy<B> {
         if rows.is_empty() { Ok(()) } else { self.load(&rows).await }
     }
 
-    /// The copy, to be put in the store's place or thrown away.
+    /// Returns the copy, to replace the store or to be discarded.
     #[must_use]
     pub fn into_copy(self) -> B {
         self.copy

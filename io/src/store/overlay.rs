@@ -1,7 +1,7 @@
-//! What is applied and not yet durable: the batch being filled, and the one being committed.
+//! Writes that are applied but not yet durable: the open batch and the batch being committed.
 //!
-//! Readers look here first and into the backend second. A batch leaves only after its commit, so a row is always in one of the two. At most one batch
-//! is on its way, which keeps commits in order.
+//! Readers check the overlay first, then the backend. A batch is dropped only after its commit, so every row is always
+//! in one of the two. At most one batch is in flight, which keeps commits in order.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -13,10 +13,10 @@ use super::batch::{Batch, Row, Rows};
 use super::buckets::Bucket;
 use crate::limits;
 
-/// How much may be applied and not yet durable. Beyond it apply waits for the committer. The default are the bounds of [`limits`]; simulations use smaller ones.
+/// Limits on data that is applied but not yet durable. Beyond them, apply waits for the committer. The defaults come
+/// from [`limits`]; simulations use smaller values.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct OverlayMax {
-    /// Changes.
     pub operations: usize,
     /// Bytes of keys and values.
     pub bytes: usize,
@@ -28,7 +28,7 @@ impl Default for OverlayMax {
     }
 }
 
-/// The batches above the backend.
+/// The batches that are not yet committed to the backend.
 #[derive(Debug, Default)]
 pub struct Overlay {
     open: Batch,
@@ -41,26 +41,26 @@ impl Overlay {
         &mut self.open
     }
 
-    /// Operations and row bytes that are not durable yet, sealed ones included.
+    /// The number of operations and of row bytes that are not yet durable, including the sealed batch.
     #[must_use]
     pub fn pending(&self) -> (usize, usize) {
         let sealed = self.sealed.as_deref().map_or((0, 0), |batch| (batch.operations(), batch.row_bytes));
         (self.open.operations() + sealed.0, self.open.row_bytes + sealed.1)
     }
 
-    /// Operations in the batch being filled.
+    /// The number of operations in the open batch.
     #[must_use]
     pub fn open_operations(&self) -> usize {
         self.open.operations()
     }
 
-    /// Whether a batch is on its way.
+    /// Whether a sealed batch is being committed.
     #[must_use]
     pub const fn is_committing(&self) -> bool {
         self.sealed.is_some()
     }
 
-    /// Closes the batch being filled and starts another. The closed one stays readable until [`Self::retire`].
+    /// Closes the open batch and starts a new one. The sealed batch stays readable until [`Self::retire`].
     pub fn seal(&mut self) -> Arc<Batch> {
         assert!(self.sealed.is_none(), "one batch at a time");
         let applied = self.open.applied;
@@ -70,7 +70,7 @@ impl Overlay {
         batch
     }
 
-    /// Forgets the sealed batch: it is durable.
+    /// Drops the sealed batch once it is durable.
     pub fn retire(&mut self) {
         assert!(self.sealed.is_some(), "only a sealed batch can have been committed");
         self.sealed = None;
@@ -82,7 +82,7 @@ impl Overlay {
         self.open.row(revision).or_else(|| self.sealed.as_deref()?.row(revision))
     }
 
-    /// What a table row was changed to: `Some(None)` is a removal.
+    /// The pending change to a table row, if any. `Some(None)` is a removal.
     #[must_use]
     pub fn table_row(&self, bucket: Bucket, key: &Bytes) -> Option<Option<Bytes>> {
         let place = (bucket, key.clone());
@@ -90,25 +90,25 @@ impl Overlay {
         change(&self.open).or_else(|| self.sealed.as_deref().and_then(change))
     }
 
-    /// The rows from `start` to `end` (both included), oldest first.
+    /// The rows from `start` to `end` inclusive, oldest first.
     pub fn rows(&self, start: Revision, end: Revision) -> impl Iterator<Item = Cow<'_, Row>> {
         let batches = self.sealed.as_deref().into_iter().chain([&self.open]);
         batches.flat_map(move |batch| batch.rows.iter_from(start)).take_while(move |row| row.revision <= end)
     }
 
-    /// A copy of the rows of each batch, oldest first. It shares their keys and values.
+    /// Copies the rows of each batch, oldest first. Keys and values are shared.
     #[must_use]
     pub fn copy_rows(&self) -> Vec<Rows> {
         self.sealed.as_deref().into_iter().chain([&self.open]).map(|batch| batch.rows.clone()).collect()
     }
 
-    /// Where the overlay begins: everything older is in the backend.
+    /// The oldest revision in the overlay. All older rows are in the backend.
     #[must_use]
     pub fn first(&self) -> Option<Revision> {
         self.rows(Revision::default(), Revision::end_of(i64::MAX)).next().map(|row| row.revision)
     }
 
-    /// Table changes of one bucket, older batch first, so that the last one of a key counts.
+    /// Pending changes to one bucket, older batch first, so that the last change to a key wins.
     #[must_use]
     pub fn table_changes(&self, bucket: Bucket) -> Vec<(Bytes, Option<Bytes>)> {
         let of = |batch: &Batch| {

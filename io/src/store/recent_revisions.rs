@@ -1,8 +1,11 @@
-//! The newest revisions in memory, for those who watch: one shared log, bounded in bytes, that only apply adds to.
+//! An in-memory log of the newest revisions, shared by all watchers.
 //!
-//! It is kept only while somebody watches. Who is too slow finds the beginning gone and goes on in [`super::history`]; nobody ever waits for a reader.
-//! It stands behind the store's lock, so its end and the store's revision are one fact. With a queue from apply to the watchers there would be a moment between "readable" and "told",
-//! in which a new watcher, or a report of progress, had to be held back.
+//! The log is bounded in bytes, only apply appends to it, and it is kept only while there are watchers. A watcher that
+//! falls behind its start continues from [`super::history`], so apply never waits for a reader.
+//!
+//! The store's lock guards the log, so its end always matches the store's revision. With a queue from apply to the
+//! watchers, a revision would be readable before it was delivered, and new watchers and progress notifications would
+//! have to be held back in between.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,21 +19,20 @@ use super::Store;
 use super::backend::Backend;
 use crate::mutants::mutated;
 
-/// The newest revisions.
 #[derive(Debug, Default)]
 pub(super) struct RecentRevisions {
     kept: VecDeque<Arc<RevisionEvents>>,
     bytes: usize,
-    /// The most bytes to keep; `None` while nobody watches.
+    /// Capacity in bytes; `None` while there are no watchers.
     bytes_max: Option<usize>,
 }
 
-/// What happened after a revision.
+/// The revisions that follow a given revision.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum RevisionsSince {
-    /// This, without a gap; empty if nothing did.
+    /// The next revisions, without gaps. Empty if there are none.
     Next(Vec<Arc<RevisionEvents>>),
-    /// More than is kept: the history up to this revision has to be read.
+    /// The log does not reach back far enough. The caller must read the history up to `current`.
     Lost {
         /// The store's revision.
         current: i64,
@@ -38,10 +40,10 @@ pub enum RevisionsSince {
 }
 
 impl RecentRevisions {
-    /// Adds what one entry did to keys, if anything.
+    /// Appends the key changes of one entry, if it has any.
     pub(super) fn absorb(&mut self, writes: &[Write], events: &[Event]) {
         let (Some(bytes_max), Some(first)) = (self.bytes_max, events.first()) else { return };
-        // A large delete has no events, and is read from the store. What is kept must have no gap.
+        // A large delete has no events and is read from the store. Clear the log, which must not have gaps.
         if writes.iter().any(|write| matches!(write, Write::Tombstones(_))) {
             *self = self.emptied();
             return;
@@ -52,14 +54,14 @@ impl RecentRevisions {
         let happened = RevisionEvents { revision: first.revision.main, changes };
         self.bytes += happened.cost_bytes();
         self.kept.push_back(Arc::new(happened));
-        // A single revision larger than all room is not kept at all: it is read from the store.
+        // A revision larger than the whole capacity is evicted at once. Watchers read it from the store.
         while bytes_max < self.bytes {
             let oldest = self.kept.pop_front().expect("bytes are of what is kept");
             self.bytes -= oldest.cost_bytes();
         }
     }
 
-    /// The same without what is kept, for a store that goes on after a gap.
+    /// Returns an empty log with the same capacity, for use after a gap in revisions.
     pub(super) fn emptied(&self) -> Self {
         Self { bytes_max: self.bytes_max, ..Self::default() }
     }
@@ -94,7 +96,7 @@ fn change(write: &Write, event: &Event) -> Change {
     }
 }
 
-/// What rings when there may be news.
+/// Wakes tasks that wait for new revisions.
 #[derive(Debug, Default)]
 pub(super) struct News {
     for_fanout: Notify,
@@ -102,13 +104,13 @@ pub(super) struct News {
 }
 
 impl<B: Backend> Store<B> {
-    /// Bytes that the log of recent revisions holds.
+    /// Size of the log of recent revisions, in bytes.
     #[must_use]
     pub fn recent_bytes(&self) -> usize {
         self.read().recent.bytes
     }
 
-    /// Somebody watches from now on: up to `bytes_max` of what happens is kept. Returns the revision after which it begins.
+    /// Starts keeping up to `bytes_max` bytes of recent revisions. Returns the revision after which the log starts.
     #[must_use]
     pub fn keep_news(&self, bytes_max: usize) -> i64 {
         let bytes_max = if mutated!(RecentTooLarge) { 2 * bytes_max } else { bytes_max };
@@ -117,24 +119,24 @@ impl<B: Backend> Store<B> {
         state.current
     }
 
-    /// Nobody watches any more.
+    /// Stops keeping recent revisions and frees them. Called when the last watcher is gone.
     pub fn forget_news(&self) {
         self.write().recent = RecentRevisions::default();
     }
 
-    /// What happened after the revision `position`, at most so many revisions of it.
+    /// Returns up to `limit` revisions after the revision `position`.
     #[must_use]
     pub fn news(&self, position: i64, most: usize) -> RevisionsSince {
         let state = self.read();
         state.recent.after(position, most, state.current)
     }
 
-    /// Waits until there may be news. Calls between two waits count once.
+    /// Waits until there may be new revisions. Notifications between two waits are coalesced.
     pub async fn wait_for_news(&self) {
         self.shared.news.for_fanout.notified().await;
     }
 
-    /// Waits until the store has another revision than this one.
+    /// Waits until the store's revision differs from `revision`.
     pub async fn wait_for_other_than(&self, revision: i64) {
         loop {
             let news = self.shared.news.for_others.notified();
@@ -145,7 +147,7 @@ impl<B: Backend> Store<B> {
         }
     }
 
-    /// There is news, or something else that whoever waits for news should look at.
+    /// Wakes all waiters, because there are new revisions or they have other state to check.
     pub fn tell_news(&self) {
         self.shared.news.for_fanout.notify_one();
         self.shared.news.for_others.notify_waiters();

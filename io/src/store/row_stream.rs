@@ -1,6 +1,9 @@
-//! A store as its rows, on the way from one detcd to another: made in one pass, and taken in while it arrives. The bytes are in `docs/format/store.md`.
+//! Streams a store as rows from one detcd member to another.
 //!
-//! Nothing is believed: each frame has the checksum of all bytes so far, tables and keys must rise, and the end is said. Invariant: no input makes the decoder panic, or hold more than one frame.
+//! The stream is encoded in one pass and decoded as it arrives. `docs/format/store.md` specifies the format.
+//!
+//! The input is untrusted: each frame carries a running checksum, tables and keys must be in ascending order, and the
+//! end is marked explicitly. Invariant: no input makes the decoder panic or buffer more than one frame.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
@@ -10,38 +13,38 @@ use super::cursor::Cursor;
 use super::online_copy::Chunk;
 use crate::fault::Fault;
 
-/// Of a length, and of a checksum.
+/// Size of a length or checksum field.
 const NUMBER_BYTES: usize = 4;
-/// Of a frame: a chunk, then the largest row that a Raft message of 64 MiB can carry.
+/// Maximum frame size: one chunk plus the largest row that a 64 MiB Raft message can carry.
 pub(crate) const FRAME_BYTES_MAX: usize = 65 << 20;
-/// Rows of a frame, far more than a chunk has. Decoded, a small row takes many times its bytes.
+/// Maximum rows per frame, far above the chunk limit. A small row takes many times its encoded size once decoded.
 const FRAME_ROWS_MAX: usize = 1 << 16;
 
-/// Makes the stream of a frozen store.
+/// Encodes a frozen store as a row stream.
 #[derive(Debug)]
 pub struct RowEncoder<R> {
-    /// Until its last row is read.
+    /// `None` once the last row has been read.
     frozen: Option<R>,
     cursor: Cursor,
     crc: u32,
-    /// What is made and not read yet.
+    /// Encoded bytes that the caller has not read yet.
     ready: Bytes,
 }
 
 impl<R: Frozen> RowEncoder<R> {
-    /// The stream of `frozen`.
     #[must_use]
     pub fn new(frozen: R) -> Self {
         Self { frozen: Some(frozen), cursor: Cursor::default(), crc: 0, ready: Bytes::new() }
     }
 
-    /// Whether it still holds the store.
+    /// Whether the encoder still holds the frozen store.
     #[must_use]
     pub const fn is_reading(&self) -> bool {
         self.frozen.is_some()
     }
 
-    /// Up to so many of the next bytes, made a `chunk` at a time. None only at the end.
+    /// Returns up to `bytes` more bytes, encoding one chunk at a time. The result is empty only at the end of the
+    /// stream.
     ///
     /// # Errors
     /// The store cannot be read.
@@ -65,7 +68,7 @@ impl<R: Frozen> RowEncoder<R> {
         Ok(frame)
     }
 
-    /// Adds the next rows of the table under way, if it has any.
+    /// Appends the next rows of the current table, if any.
     fn add_rows(&mut self, frame: &mut Vec<u8>, chunk: Chunk) -> Result<(), Fault> {
         let (Some(frozen), Some(bucket)) = (&self.frozen, self.cursor.table()) else {
             self.frozen = None;
@@ -89,57 +92,54 @@ fn put_field(frame: &mut Vec<u8>, field: &[u8]) {
     frame.extend_from_slice(field);
 }
 
-/// What is wrong with a stream.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum BadRows {
-    /// It ends before it says so.
+    /// The stream ended before its end marker.
     #[error("it was cut off")]
     CutOff,
-    /// A frame is not the one that was sent.
+    /// A frame is malformed or fails its checksum.
     #[error("a frame is damaged")]
     Damaged,
-    /// It has a table that this version has not.
+    /// The stream contains a table that this version does not know.
     #[error("it has an unknown table")]
     UnknownTable,
-    /// A key is empty, too long, or not behind the one before.
+    /// A key is empty, too long, or not greater than the previous key.
     #[error("a key of table {0} cannot stand where it does")]
     Misplaced(&'static str),
 }
 
-/// What a frame says.
+/// A decoded frame.
 #[derive(Debug, Eq, PartialEq)]
 pub enum Frame {
-    /// These rows come next.
     Rows(Vec<RawRow>),
-    /// There are no more.
+    /// The end of the stream.
     End,
 }
 
-/// Cuts a stream into frames.
+/// Splits a row stream into frames and validates them.
 #[derive(Debug, Default)]
 pub struct RowDecoder {
     bytes: BytesMut,
     crc: u32,
-    /// The name of the last row's table, and its key.
+    /// Table name and key of the last decoded row.
     last: (&'static str, Bytes),
 }
 
 impl RowDecoder {
-    /// The bytes of the frame that has arrived in part.
+    /// The number of bytes buffered for the incomplete frame.
     #[must_use]
     pub fn buffered_bytes(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Adds bytes.
     pub fn feed(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// The next frame, once all of it is there.
+    /// Returns the next frame, or `None` if it has not fully arrived.
     ///
     /// # Errors
-    /// No member has sent it so.
+    /// The stream is corrupt or malformed.
     pub fn read(&mut self) -> Result<Option<Frame>, BadRows> {
         let Ok(length) = (&self.bytes[..]).try_get_u32().map(|length| length as usize) else { return Ok(None) };
         if FRAME_BYTES_MAX < length {
@@ -221,7 +221,7 @@ mod tests {
         }
     }
 
-    /// Frames of these fields with right checksums, and the end.
+    /// Builds a stream from the fields of each frame, with valid checksums and an end marker.
     fn stream(frames: &[&[&[u8]]]) -> Vec<u8> {
         let (mut stream, mut crc) = (Vec::new(), 0);
         for fields in frames.iter().copied().chain([&[][..]]) {
@@ -264,7 +264,7 @@ mod tests {
         assert_eq!(taken(&fields), Err(BadRows::Damaged));
     }
 
-    /// Members of different releases read each other's.
+    /// Members of different releases must be able to read each other's streams.
     #[test]
     fn the_bytes_stay_as_they_are() {
         let tables = Tables::from([((Bucket::Lease, Bytes::from_static(b"k")), Bytes::from_static(b"vv"))]);

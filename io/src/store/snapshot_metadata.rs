@@ -1,4 +1,4 @@
-//! Where in the log a frozen store stands, and who the members were there: what it is to Raft as a snapshot.
+//! Reads the Raft snapshot metadata of a frozen store: its log position and its membership at that position.
 
 use std::ops::Bound;
 
@@ -13,10 +13,10 @@ use super::buckets::{self, Bucket};
 use crate::codec::member;
 use crate::fault::Fault;
 
-/// Reads it.
+/// Reads the snapshot metadata of `store`.
 ///
 /// # Errors
-/// The store cannot be read, or is damaged.
+/// The store cannot be read or is corrupt.
 pub fn read_metadata(store: &impl Frozen) -> Result<Snapshot, Fault> {
     let damaged = |cause: String| Fault::Store { action: "read", cause };
     let (mut mark, mut configuration, mut broken) = (LogPosition::ZERO, Configuration::default(), None);
@@ -48,7 +48,7 @@ pub fn read_metadata(store: &impl Frozen) -> Result<Snapshot, Fault> {
 }
 
 impl Applied {
-    /// Why a store that stands here is not the snapshot at `mark`, if it is not.
+    /// Describes the mismatch if this is not the expected snapshot position.
     pub(crate) fn differs_from(self, mark: LogPosition) -> Option<String> {
         let Self { index, term } = self;
         (LogPosition::new(index, term) != mark)
@@ -57,7 +57,7 @@ impl Applied {
 }
 
 impl<B: Backend> Store<B> {
-    /// Why a store that a leader sent is not the one that its message announced, if it is not.
+    /// Describes the mismatch if a store received from the leader is not the snapshot that its message announced.
     pub(crate) fn differs_from(&self, Snapshot { mark, configuration }: &Snapshot) -> Option<String> {
         let members = Configuration::of(&self.membership());
         let others = || format!("its members are {members}, the snapshot's {configuration}");

@@ -1,6 +1,7 @@
-//! What tenants hold. It follows each entry that is applied; what was there before a quota, or before a start, is counted in the background.
+//! Tracks the storage usage of tenants.
 //!
-//! Nothing of it is stored. Invariant: without a quota no lock is taken and no row is read for it.
+//! Usage is updated with each applied entry. Data that predates a quota or the last restart is counted in the
+//! background. Usage is never persisted. Invariant: without a quota, tracking takes no lock and reads no row.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,28 +22,28 @@ use crate::fault::Fault;
 use crate::stats::slow::excerpt;
 use crate::turn;
 
-/// Rows that are read in one turn, of apply or of a count.
+/// Maximum number of rows read per applied entry or per step of a background count.
 const ROWS_MAX: usize = 256;
 
 #[derive(Debug, Default)]
 pub(super) struct TenantState {
     is_any: AtomicBool,
     tenants: Mutex<Tenants>,
-    /// Rings when somebody may have to be counted.
+    /// Notified when a tenant may need to be recounted.
     inexact: Notify,
 }
 
-/// What one entry means to tenants.
+/// The effect of one entry on tenant quotas and usage.
 #[derive(Debug, Default)]
 pub(crate) struct TenantChanges {
-    /// Values of quotas, by prefix.
+    /// Encoded quotas by prefix. `None` is a removal.
     quotas: Vec<(Bytes, Option<Bytes>)>,
     usage: BTreeMap<Bytes, Usage>,
-    /// Whether more rows were replaced than could be read.
+    /// Whether the entry replaced too many rows to read them all.
     is_estimated: bool,
 }
 
-/// A key that is written, and its value unless it is deleted.
+/// The key of a write and its value, or no value for a delete.
 fn written(write: &Write) -> Option<(&Bytes, Option<&Bytes>)> {
     match write {
         Write::Row { kv, .. } => Some((&kv.key, Some(&kv.value))),
@@ -51,14 +52,14 @@ fn written(write: &Write) -> Option<(&Bytes, Option<&Bytes>)> {
     }
 }
 
-/// The keys of a run of tombstones. They are too many to read their rows, so their tenants are counted again.
+/// The keys of a run of tombstones. There are too many to read their rows, so their tenants are recounted.
 fn deleted_in_run(write: &Write) -> impl Iterator<Item = &[u8]> {
     let run = if let Write::Tombstones(run) = write { Some(run) } else { None };
     run.into_iter().flat_map(|run| run.iter().map(|(_, key)| key))
 }
 
 impl<B: Backend> ReadView<B> {
-    /// Of an outcome that is not absorbed yet.
+    /// Computes the effect of `outcome` on tenants. Must be called before its writes are applied to the store.
     pub(crate) fn tenant_changes(&self, outcome: &Outcome) -> Result<Option<TenantChanges>, Fault> {
         let writes = || outcome.writes.iter().filter_map(written);
         let mut quotas = Vec::new();
@@ -79,7 +80,7 @@ impl<B: Backend> ReadView<B> {
                 changes.usage.entry(prefix.clone()).or_default();
                 replaced += usize::from(nth == 0 && event.prev.is_some());
                 changes.is_estimated = ROWS_MAX < replaced;
-                // A transaction may write a key twice. Deletes that are too many are left to a count.
+                // A transaction may write a key twice. Deletes beyond the row limit are left to the recount.
                 if !changes.is_estimated || value.is_some() {
                     let prev = event.prev.filter(|_| !changes.is_estimated);
                     keys.entry((prefix.clone(), key)).or_insert((prev, None)).1 = value;
@@ -99,7 +100,7 @@ impl<B: Backend> ReadView<B> {
         Ok(Some(changes))
     }
 
-    /// Shows the next rows of a prefix, and answers where to go on.
+    /// Visits the next chunk of rows under `prefix`, and returns the key to resume after.
     fn step(
         &self,
         prefix: &[u8],
@@ -115,18 +116,19 @@ impl<B: Backend> ReadView<B> {
 }
 
 impl<B: Backend> Store<B> {
-    /// Whether there is any quota.
+    /// Whether any quota is set.
     #[must_use]
     pub fn has_tenants(&self) -> bool {
         self.shared.tenants.is_any.load(Ordering::Acquire)
     }
 
-    /// The tenants. Apply waits while this is held.
+    /// Locks the tenants. Apply blocks while the guard is held.
     pub fn tenants(&self) -> MutexGuard<'_, Tenants> {
         self.shared.tenants.tenants.lock().expect("a panic ends the process")
     }
 
-    /// Reads the quotas, while nothing is applied. Tenants of a store that was replaced are counted anew.
+    /// Loads the quotas. Must not run concurrently with apply. If the store was replaced, existing tenants are
+    /// recounted.
     pub(crate) fn load_tenants(&self) -> Result<(), Fault> {
         let mut gone: BTreeSet<Bytes> = self.tenants().all().keys().cloned().collect();
         let usage = gone.iter().map(|prefix| (prefix.clone(), Usage::default())).collect();
@@ -149,13 +151,13 @@ impl<B: Backend> Store<B> {
         Ok(())
     }
 
-    /// Once the entry is absorbed.
+    /// Applies `changes`. Must be called after the entry's writes are applied to the store.
     pub(crate) fn follow_tenants(&self, changes: TenantChanges) {
         let (revision, mut tenants) = (self.current(), self.tenants());
         tenants.on_revision(revision);
         changes.usage.iter().for_each(|(prefix, change)| tenants.on_change(prefix, *change, !changes.is_estimated));
         for (prefix, value) in &changes.quotas {
-            // A member that runs etcd takes any value.
+            // An etcd member accepts any value for a quota key.
             let quota = value.as_ref().and_then(|value| {
                 let warn = |error: &String| {
                     tracing::warn!(
@@ -175,7 +177,7 @@ impl<B: Backend> Store<B> {
         }
     }
 
-    /// Counts whoever needs it, without end unless the store fails.
+    /// Recounts tenant usage as needed. Returns only if the store fails.
     pub async fn count_tenants(&self) -> Fault {
         loop {
             let next = self.tenants().next_count();
@@ -190,7 +192,7 @@ impl<B: Backend> Store<B> {
         }
     }
 
-    /// A count that a compaction overtakes is given up, and so begun again.
+    /// Counts one tenant's usage. A count whose revision is compacted is abandoned, and the caller restarts it.
     async fn count_tenant(&self, count: &Count) -> Result<(), Fault> {
         let (mut found, mut after) = (Usage::default(), None);
         loop {

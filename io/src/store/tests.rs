@@ -1,4 +1,5 @@
-//! Random histories through the store, against a list of rows: what is read, hashed and loaded again is that list, wherever its rows are.
+//! Runs random histories against the store and a reference model, a plain list of rows. Reads, hashes and reloads must
+//! match the model whether the rows are in the overlay or in the backend.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -28,20 +29,20 @@ fn rules() -> LeaseSettings {
 enum Act {
     Put(u8, u8),
     Delete(u8, u8),
-    /// Puts and deletes of one revision.
+    /// A transaction with both puts and a delete.
     Both(u8, u8),
     AddMember(u64),
     RemoveMember(u64),
     AgreeOnVersion,
     Alarm(u64, bool),
-    /// A compaction so far behind the newest revision.
+    /// Compacts this many revisions behind the current one.
     Compact(i64),
-    /// Every compaction that is due is carried out, in steps of so many keys.
+    /// Runs every pending compaction, visiting this many keys per step.
     Sweep(usize),
     Grant(u8),
     Revoke(u8),
     Checkpoint(u8, u8),
-    /// A put with a lease, if it exists.
+    /// A put with a lease, which succeeds only if the lease exists.
     Attach(u8, u8),
     Seal,
     Commit,
@@ -83,15 +84,15 @@ fn delete(number: u8, end: u8) -> DeleteRangeRequest {
     DeleteRangeRequest { key: key(number), range_end: key(end), prev_kv: false }
 }
 
-/// A store with the slow twin beside it.
+/// A store together with its reference model.
 struct Twins {
     store: Store<MemoryBackend>,
     index: u64,
-    /// Every row that no sweep has removed, as the key and the value in bucket `key`.
+    /// Every row that has not been swept, encoded as in the `key` bucket.
     rows: BTreeMap<Bytes, Bytes>,
     removed: Vec<u64>,
     sealed: Option<Arc<Batch>>,
-    /// The events of the outcome at hand.
+    /// The events of the outcome being applied.
     events: Vec<Event>,
 }
 
@@ -124,7 +125,7 @@ impl Twins {
             Act::AgreeOnVersion => vec![Write::ClusterVersion(Version::new(3, 7, self.index))],
             Act::Alarm(member, raise) => {
                 let action = if *raise { AlarmAction::Activate } else { AlarmAction::Deactivate };
-                // A kind that forbids nothing.
+                // An alarm type that does not block any request.
                 let (member, alarm) = (MemberId(*member), AlarmKind::Unknown(9));
                 self.outcome(Command::Alarm(AlarmRequest { action, member, alarm }))
             }
@@ -190,7 +191,7 @@ impl Twins {
         }
     }
 
-    /// Carries out what compactions left to do, and holds it against the twin.
+    /// Runs all pending compactions and checks the results against the model.
     fn sweep(&mut self, visits: usize) {
         while let Some(due) = self.store.sweep_due() {
             let hash = due.hashed_from.map(|previous| {
@@ -219,12 +220,12 @@ impl Twins {
         }
     }
 
-    /// etcd's hash at a revision, as it is once every compaction is carried out.
+    /// etcd's hash at `revision` once every compaction has finished.
     fn slow_hash(&self, revision: i64) -> u32 {
         let compacted = self.store.compacted();
         let left = left_by(&self.rows, compacted);
         let key_of = |place: &Bytes| buckets::decode_key_value(left[place].clone()).unwrap().key;
-        // etcd takes these for dead, also if the same revision has put them again.
+        // etcd treats these keys as deleted, even if the same revision puts them again.
         let deleted_there = left.keys().filter(|place| {
             let (at, kind) = RevisionKey::parse(place).unwrap();
             at.main == revision && compacted < revision && kind == buckets::RowKind::Tombstone
@@ -234,7 +235,7 @@ impl Twins {
         slow_hash(&left, revision, compacted, &keep)
     }
 
-    /// What a key holds now, by the twin's rows.
+    /// The current value of `key` according to the model.
     fn slow_get(&self, key: &Bytes) -> Option<KeyValue> {
         let newest = self.rows.iter().rev().find_map(|(place, value)| {
             let kv = buckets::decode_key_value(value.clone()).unwrap();
@@ -243,7 +244,7 @@ impl Twins {
         newest.filter(|(kind, _)| *kind == buckets::RowKind::Put).map(|(_, kv)| kv)
     }
 
-    /// What watchers are to learn: every row, with what its key held before its revision.
+    /// The changes that watchers should see: every row, with its key's value before that revision.
     fn slow_changes(&self) -> Vec<(detcd_core::watch::Change, Option<KeyValue>)> {
         let mut lives: BTreeMap<Bytes, KeyValue> = BTreeMap::new();
         let mut before = lives.clone();
@@ -278,7 +279,7 @@ impl Twins {
     }
 }
 
-/// Whether a set of kept rows holds the tombstones of the very revision.
+/// Whether the retained rows include tombstones at exactly the given revision.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Told {
     LiveOnly,
@@ -291,7 +292,7 @@ fn place(key: &Bytes) -> (Revision, buckets::RowKind) {
     RevisionKey::parse(key).unwrap()
 }
 
-/// The newest row of each key at a revision, if it says something.
+/// The newest row of each key at `revision`, omitting tombstones unless they are to be retained.
 fn kept(rows: &Rows, revision: i64, told: Told) -> Vec<Bytes> {
     let mut newest = BTreeMap::new();
     for (key, value) in rows {
@@ -306,14 +307,14 @@ fn kept(rows: &Rows, revision: i64, told: Told) -> Vec<Bytes> {
     newest.into_values().filter(says).collect()
 }
 
-/// What a compaction leaves: no transaction here deletes a key and writes it again.
+/// The rows that survive a compaction. Assumes that no transaction deletes a key and then writes it again.
 fn left_by(rows: &Rows, compacted: i64) -> Rows {
     let keep = kept(rows, compacted, Told::DeletesThere);
     let stays = |(key, _): &(&Bytes, &Bytes)| compacted < place(key).0.main || keep.contains(key);
     rows.iter().filter(stays).map(|(key, value)| (key.clone(), value.clone())).collect()
 }
 
-/// etcd's hash, by its own words: a set of kept rows, and what counts beside it.
+/// A direct transcription of etcd's hash. Rows at or below `compacted` are filtered by the `keep` set.
 fn slow_hash(rows: &Rows, revision: i64, compacted: i64, keep: &[Bytes]) -> u32 {
     let mut crc = crc32c::crc32c(b"key");
     for (key, value) in rows {
@@ -337,7 +338,7 @@ fn finished(mut hashing: HashKeys<MemoryBackend>, budget: usize) -> hash::KeysHa
     }
 }
 
-/// Carries a hash to its end, with `between` in the middle of it.
+/// Computes a hash, calling `between` after the first step if more steps remain.
 fn hashed(store: &Store<MemoryBackend>, asked: i64, budget: usize, between: impl FnOnce()) -> hash::KeysHash {
     let mut hashing = HashKeys::new(store, asked).unwrap();
     let mut between = Some(between);
@@ -454,7 +455,7 @@ proptest! {
         let hash = |twins: &Twins, asked| hashed(&twins.store, asked, budget, || {}).hash;
         prop_assert_eq!(hash(&twins, 0), twins.slow_hash(revision));
         prop_assert_eq!(hash(&twins, asked), twins.slow_hash(asked));
-        // A batch that becomes durable in the middle of a hash is in it once.
+        // A batch that is committed in the middle of a hash is hashed exactly once.
         twins.seal();
         let (store, batch) = (twins.store.clone(), twins.sealed.take().unwrap());
         let during = hashed(&twins.store, 0, budget, || {
@@ -484,7 +485,7 @@ proptest! {
             }
         };
         prop_assert_eq!(all(&twins.store), all(&before));
-        // A sweep that was cut off is due again, without a hash.
+        // An interrupted sweep is pending again after a reload, without a hash.
         if twins.store.sweep_due().is_some() {
             prop_assert_eq!(twins.store.sweep_due().and_then(|due| due.hashed_from), None);
             twins.sweep(budget);
@@ -634,7 +635,7 @@ fn an_overlay_shows_the_newest_of_both_batches() {
 const INDEX_FILE: &str = "/m/key-index";
 
 impl Twins {
-    /// A disk with whatever a stop would leave of the index.
+    /// Returns a disk with the index file that a shutdown would save, if any.
     fn saved(&self) -> MemoryDisk {
         let disk = MemoryDisk::new();
         ready(disk.create_dir_all(Path::new("/m"))).unwrap();
@@ -648,7 +649,7 @@ impl Twins {
         self.commit();
     }
 
-    /// A start with this disk must find what one without it does. Answers whether the file counted.
+    /// Asserts that startup yields the same state with and without `disk`. Returns whether the saved index was used.
     fn starts_alike(&self, disk: &MemoryDisk) -> bool {
         let (backend, saved) = (self.store.backend(), ready(SavedIndex::read(disk, Path::new(INDEX_FILE))));
         let counts = saved.as_ref().is_some_and(|saved| saved.is_of(backend).unwrap());
@@ -675,7 +676,7 @@ proptest! {
         twins.commit_all();
         let disk = twins.saved();
         prop_assert!(twins.starts_alike(&disk));
-        // As a release does that knows nothing of the file.
+        // Modify the store like a release that does not know about the index file.
         later.iter().for_each(|act| twins.play(act));
         twins.commit_all();
         twins.starts_alike(&disk);

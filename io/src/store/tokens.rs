@@ -1,7 +1,10 @@
-//! Simple tokens: whose they are, and until when.
+//! Simple tokens: their users and expiry times.
 //!
-//! Every member learns each from the log, so that one serves clients whom another has let in. As in etcd they live in memory alone: after a restart clients ask for new ones.
-//! Invariant: tokens are gone with their user, with the password that they were given for, and with authentication.
+//! Every member learns each token from the Raft log, so a token issued by one member works on all of them. As in etcd,
+//! tokens are kept in memory only, and clients must authenticate again after a restart.
+//!
+//! Invariant: a token is invalidated when its user is removed, the user's password changes, or authentication is
+//! disabled.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
@@ -14,12 +17,12 @@ use crate::clock::Instant;
 use crate::limits::TOKENS_MAX;
 use crate::mutants::mutated;
 
-/// How long a token lives that nobody uses, unless another time is set.
+/// Default lifetime of an unused token.
 const TTL: Duration = Duration::from_mins(5);
-/// With so few, nobody looks for those that are over.
+/// Expired tokens are not swept while there are fewer tokens than this.
 const SWEPT_LEAST: usize = 1_024;
 
-/// All tokens that are known.
+/// All known simple tokens.
 #[derive(Debug)]
 pub(super) struct Tokens {
     state: Mutex<State>,
@@ -29,9 +32,9 @@ pub(super) struct Tokens {
 struct State {
     tokens: BTreeMap<String, Token>,
     ttl: Duration,
-    /// How many there must be before those that are over are looked for.
+    /// Token count at which the next sweep of expired tokens runs.
     sweep_at: usize,
-    /// How often all were lost without an entry that ended them.
+    /// Number of times that all tokens were dropped without a log entry invalidating them.
     losses: u64,
 }
 
@@ -41,7 +44,8 @@ struct Token {
     until: Instant,
 }
 
-/// A token as clients get it. Its number is the place of the entry before its own, since that is what etcd's members take: a token is the same at all of them.
+/// Formats a token for clients. As in etcd, its number is the index of the entry before its own, so the token is the
+/// same on every member.
 #[must_use]
 pub fn text(prefix: &str, index: Index) -> String {
     format!("{prefix}.{}", index.0.saturating_sub(1))
@@ -54,12 +58,12 @@ impl Default for Tokens {
 }
 
 impl Tokens {
-    /// Sets how long a token lives that nobody uses.
+    /// Sets how long an unused token stays valid.
     pub(super) fn set_ttl(&self, ttl: Duration) {
         self.lock().ttl = ttl;
     }
 
-    /// Whose token this is. It lives on from now.
+    /// Returns the user of a valid token and refreshes the token's TTL.
     pub(super) fn user(&self, token: &str) -> Option<String> {
         let (now, mut state) = (Instant::now(), self.lock());
         let until = now + state.ttl;
@@ -68,10 +72,10 @@ impl Tokens {
         Some(token.user.clone())
     }
 
-    /// Follows what the entry at `index` changed.
+    /// Applies an auth write of the entry at `index`.
     pub(super) fn on_write(&self, write: &AuthWrite, index: Index) {
         match write {
-            // A member that makes other tokens gives none: its entry must not make one that can be guessed.
+            // A member that issues another token type sends no prefix. Its entry must not create a guessable token.
             AuthWrite::TokenGiven { prefix, .. } if prefix.is_empty() => {}
             AuthWrite::TokenGiven { user, prefix } => self.lock().give(user.clone(), text(prefix, index)),
             AuthWrite::TokensVoid(_) if mutated!(TokensKept) => {}
@@ -87,14 +91,14 @@ impl Tokens {
         }
     }
 
-    /// Forgets all of them, as a restart would.
+    /// Drops all tokens, as a restart would.
     pub(super) fn lose(&self) {
         let mut state = self.lock();
         state.tokens.clear();
         state.losses += 1;
     }
 
-    /// How often that happened.
+    /// The number of calls to [`Tokens::lose`].
     pub(super) fn losses(&self) -> u64 {
         self.lock().losses
     }
@@ -113,7 +117,7 @@ impl State {
         self.tokens.insert(token, Token { user, until: now + self.ttl });
     }
 
-    /// Drops those that are over and, if there are too many all the same, the half that was not used for longest.
+    /// Drops expired tokens and, if too many remain, the least recently used half.
     fn sweep(&mut self, now: Instant) {
         self.tokens.retain(|_, token| now < token.until);
         if TOKENS_MAX / 2 < self.tokens.len() {

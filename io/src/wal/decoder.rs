@@ -1,7 +1,7 @@
-//! Reads the records of a run of log files, one after the other, in bounded memory.
+//! Decodes the records of a sequence of WAL segments in bounded memory.
 //!
-//! The invariant: `offset` is the end of the last frame that checked out in the file being read, so that an error names the start of
-//! the frame that is wrong, and repair cuts exactly there. Records are slices of the chunk that was read, not copies.
+//! Invariant: `offset` is the end of the last valid frame in the current segment. An error therefore names the start of
+//! the invalid frame, and repair truncates exactly there. Records are slices of the read buffer, not copies.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -16,31 +16,31 @@ use crate::disk::File;
 use crate::fault::Fault;
 use crate::mutants::mutated;
 
-/// So much is read at once.
+/// Size of one read.
 const CHUNK_BYTES: usize = 256 * 1024;
 
-/// No record is longer, whatever `--max-request-bytes` says; a longer one in a file is damage.
+/// Maximum record size, regardless of `--max-request-bytes`. A longer record is treated as corruption.
 pub(crate) const RECORD_BYTES_MAX: u64 = 512 * 1024 * 1024;
 
-/// One file to be read.
+/// A buffered reader over one segment.
 pub(crate) struct Source<F> {
     file: Arc<F>,
     path: PathBuf,
     size_bytes: u64,
-    /// Place in the file of the first byte that is not in the buffer.
+    /// File offset of the first byte that has not been read into the buffer.
     next: u64,
     buffer: BytesMut,
 }
 
 impl<F: File> Source<F> {
-    /// A file, from its beginning.
+    /// Starts reading at the beginning of `file`.
     pub(crate) async fn new(file: Arc<F>, path: PathBuf) -> Result<Self, Fault> {
         let size_bytes = file.size().await.map_err(Fault::disk("read the length of", &path))?;
         Ok(Self { file, path, size_bytes, next: 0, buffer: BytesMut::new() })
     }
 
-    /// Reads until `count` bytes are in the buffer or the file ends, and says how many are there. Memory grows with what the file
-    /// really holds, not with what a length field claims.
+    /// Reads until `count` bytes are buffered or the file ends, and returns how many of them are available. Memory use
+    /// grows with the actual file content, not with what a length field claims.
     async fn fill(&mut self, count: usize) -> Result<usize, Fault> {
         while self.buffer.len() < count {
             let held = self.buffer.len();
@@ -58,29 +58,28 @@ impl<F: File> Source<F> {
     }
 }
 
-/// Reads records.
 pub(crate) struct Decoder<F> {
     sources: VecDeque<Source<F>>,
     crc: u32,
-    /// End of the last good frame of the file being read.
+    /// End of the last valid frame in the current segment.
     offset: u64,
-    /// Start of the record that was returned last.
+    /// Start of the most recently returned record.
     record_offset: u64,
 }
 
 impl<F: File> Decoder<F> {
-    /// Reads these files, of which there is at least one, in this order.
+    /// Reads `sources` in order. There must be at least one.
     pub(crate) fn new(sources: VecDeque<Source<F>>) -> Self {
         assert!(!sources.is_empty());
         Self { sources, crc: 0, offset: 0, record_offset: 0 }
     }
 
-    /// Reads one file from a record boundary on, at which the running checksum was `crc`.
+    /// Resumes one segment at a record boundary, where the running checksum was `crc`.
     pub(crate) fn resume(source: Source<F>, offset: u64, crc: u32) -> Self {
         Self { sources: VecDeque::from([Source { next: offset, ..source }]), crc, offset, record_offset: offset }
     }
 
-    /// End of the last good frame of the file being read; at the end of everything, of the last file.
+    /// End of the last valid frame in the current segment, or in the last segment once all are read.
     pub(crate) const fn offset(&self) -> u64 {
         self.offset
     }
@@ -90,12 +89,12 @@ impl<F: File> Decoder<F> {
         self.crc
     }
 
-    /// The file being read.
+    /// Path of the current segment.
     pub(crate) fn path(&self) -> &Path {
         &self.source().path
     }
 
-    /// The next record, or `None` at the end of the last file. Checksum records are checked here and not returned.
+    /// Returns the next record, or `None` at the end of the last segment. CRC records are verified and skipped.
     pub(crate) async fn next(&mut self) -> Result<Option<Record>, WalError> {
         loop {
             let Some(head) = self.frame_head().await? else {
@@ -108,7 +107,7 @@ impl<F: File> Decoder<F> {
             };
             let record = self.record(head).await?;
             if record.kind == Kind::Crc {
-                // A reader that has just begun takes the value on trust: it starts in the middle of the log.
+                // A decoder that starts in the middle of the WAL has no checksum yet, so it accepts this one.
                 if self.crc != 0 && self.crc != record.crc {
                     return Err(self.damaged(DecodeErrorKind::Crc { expected: record.crc, computed: self.crc }).into());
                 }
@@ -122,12 +121,12 @@ impl<F: File> Decoder<F> {
         }
     }
 
-    /// An error at the record that was returned last.
+    /// Builds an error located at the most recently returned record.
     pub(crate) fn wrong(&self, kind: DecodeErrorKind) -> WalError {
         DecodeError { kind, file: self.path().to_owned(), offset: self.record_offset }.into()
     }
 
-    /// `None` at the end of this file's records.
+    /// Reads the next frame header. Returns `None` at the end of the current segment's records.
     async fn frame_head(&mut self) -> Result<Option<FrameHead>, WalError> {
         let source = self.source_mut();
         let held = source.fill(FRAME_HEAD_BYTES as usize).await?;
@@ -146,7 +145,7 @@ impl<F: File> Decoder<F> {
         if record_bytes > RECORD_BYTES_MAX {
             return Err(self.damaged(DecodeErrorKind::Oversize { record_bytes }).into());
         }
-        // The head itself is not subtracted: etcd does not either, and the short read below finds the rest.
+        // As in etcd, the header size is not subtracted. The short read of the record catches the remaining cases.
         let limit_bytes = size_bytes.saturating_sub(self.offset).saturating_sub(head.pad_bytes);
         if record_bytes > limit_bytes {
             self.source_mut().fill(SECTOR_BYTES as usize).await?;
@@ -156,7 +155,7 @@ impl<F: File> Decoder<F> {
         Ok(Some(head))
     }
 
-    /// Reads and checks the record behind a frame head.
+    /// Reads and verifies the record that follows a frame header.
     async fn record(&mut self, head: FrameHead) -> Result<Record, WalError> {
         let frame_bytes = (FRAME_HEAD_BYTES + head.body_bytes()) as usize;
         let source = self.source_mut();
@@ -179,7 +178,8 @@ impl<F: File> Decoder<F> {
         Ok(record)
     }
 
-    /// A record that does not check out is a torn write in the last file, if it looks like one, and damage everywhere else.
+    /// Classifies an invalid record: a torn write if it is in the last segment and looks like one, otherwise
+    /// corruption.
     fn bad_record(&self, head: FrameHead, body: &Bytes, kind: DecodeErrorKind) -> WalError {
         if self.sources.len() == 1 && is_torn(body, self.offset + FRAME_HEAD_BYTES) {
             return self.cut_off(head, body, DecodeErrorKind::TornWrite).into();
@@ -187,7 +187,8 @@ impl<F: File> Decoder<F> {
         self.damaged(kind).into()
     }
 
-    /// What looks like a write that a crash cut off, unless the record tells another length than the head that was written with it: then one of them has rotted.
+    /// Builds the error for an apparent torn write. If the record's own length disagrees with the frame header that was
+    /// written with it, one of the two is corrupt, and the error is not repairable.
     fn cut_off(&self, head: FrameHead, record: &[u8], kind: DecodeErrorKind) -> DecodeError {
         match told_bytes(record, self.offset + FRAME_HEAD_BYTES) {
             Some(told) if told != head.record_bytes && !mutated!(HeadsUnchecked) => {
@@ -198,7 +199,7 @@ impl<F: File> Decoder<F> {
         }
     }
 
-    /// An error at the frame that starts where the last good one ended.
+    /// Builds an error located at the frame after the last valid one.
     fn damaged(&self, kind: DecodeErrorKind) -> DecodeError {
         DecodeError { kind, file: self.path().to_owned(), offset: self.offset }
     }
@@ -220,7 +221,7 @@ mod tests {
     use super::*;
     use crate::disk::Lock;
 
-    /// A file of a terabyte whose first frame claims most of it.
+    /// A 1 TiB file whose first frame claims half of it.
     struct Claim;
 
     const CLAIMED_BYTES: u64 = 1 << 39;

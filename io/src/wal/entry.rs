@@ -1,11 +1,11 @@
-//! What records carry: the engine's entries, states and marks as etcd's protobuf bytes, and back.
+//! Converts entries, hard states, metadata and snapshot records to and from etcd's protobuf encoding.
 //!
-//! The invariant is presence: etcd writes some zeros and leaves others out, and its tools compare bytes. A normal entry has no type, an
-//! empty payload no data field; a state and a metadata record have all their fields; a mark has its configuration unless it is the
-//! first of a log.
+//! Field presence must match etcd, which writes some zero values and omits others, because its tools compare bytes. A
+//! normal entry has no type field, and an empty payload has no data field. Hard states and metadata have all their
+//! fields. A snapshot record has a configuration unless it is the first of a WAL.
 //!
-//! A record's type is not under its checksum, so an entry whose type rotted would pass for a hard state, and the other way round. Hence
-//! both are read strictly: what no etcd ever writes is malformed.
+//! The checksum does not cover a record's type, so an entry with a corrupt type could pass for a hard state, and vice
+//! versa. Both are therefore decoded strictly: anything that etcd never writes is malformed.
 
 use bytes::{BufMut as _, Bytes};
 use prost::Message;
@@ -18,29 +18,27 @@ use detcd_proto::{etcdserverpb, raftpb, walpb};
 use super::record::{Kind, encode};
 use crate::codec::wire;
 
-/// Whose log it is: the first record of every file.
+/// Identifies the owner of a WAL. Written at the start of every segment.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Metadata {
-    /// The member.
     pub member: MemberId,
-    /// Its cluster.
     pub cluster: u64,
 }
 
-/// A snapshot record: the log may be read from here on.
+/// A snapshot record: a position from which the WAL can be replayed.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SnapshotRecord {
     /// Index and term of the last entry that the snapshot covers.
     pub mark: LogPosition,
-    /// The members at that entry; absent in the first record of a log.
+    /// The membership at that entry. Absent in the first snapshot record of a WAL.
     pub conf_state: Option<raftpb::ConfState>,
 }
 
-/// etcd's numbers of the entry types that are written; a normal entry has none.
+/// etcd's numbers for entry types. The type of a normal entry is omitted.
 const CONF_CHANGE: u64 = 1;
 const CONF_CHANGE_V2: u64 = 2;
 
-/// A few protobuf fields on the stack: what stands before an entry's payload.
+/// A stack buffer for a few protobuf varint fields, such as those that precede an entry's payload.
 struct Fields {
     bytes: [u8; Self::BYTES_MAX],
     length: usize,
@@ -105,7 +103,7 @@ pub fn put_mark(out: &mut Vec<u8>, crc: &mut u32, marked: &SnapshotRecord) {
     encode(out, crc, Kind::Snapshot, &[&record.encode_to_vec()]);
 }
 
-/// A configuration in etcd's words.
+/// Converts a configuration to etcd's `ConfState`.
 #[must_use]
 pub fn conf_state(configuration: &Configuration) -> raftpb::ConfState {
     raftpb::ConfState {
@@ -116,7 +114,7 @@ pub fn conf_state(configuration: &Configuration) -> raftpb::ConfState {
     }
 }
 
-/// Reads an entry; the payload is a slice of `data`.
+/// Decodes an entry. The payload is a slice of `data`.
 pub fn entry(data: Bytes) -> Result<Entry, String> {
     let read = raftpb::Entry::decode(data).map_err(text)?;
     let kind = match read.r#type.unwrap_or_default() {
@@ -140,7 +138,7 @@ pub fn entry(data: Bytes) -> Result<Entry, String> {
     Ok(entry)
 }
 
-/// Reads a hard state.
+/// Decodes a hard state.
 pub fn state(data: Bytes) -> Result<HardState, String> {
     match state_as_written(&data) {
         Some([term, vote, commit]) => Ok(hard_state(term, vote, commit)),
@@ -163,7 +161,7 @@ fn hard_state(term: u64, vote: u64, commit: u64) -> HardState {
     HardState { term: Term(term), vote: Some(vote).filter(|id| *id != 0).map(MemberId), commit: Index(commit) }
 }
 
-/// Term, vote and commit, if they are in the form that every writer gives them.
+/// Fast path: returns term, vote and commit if they are in the canonical encoding that all writers use.
 fn state_as_written(data: &[u8]) -> Option<[u64; 3]> {
     let mut rest = data;
     let mut numbers = [0; 3];
@@ -175,20 +173,18 @@ fn state_as_written(data: &[u8]) -> Option<[u64; 3]> {
     (rest.is_empty() && data.len() == shortest).then_some(numbers)
 }
 
-/// Reads the metadata.
 pub fn metadata(data: Bytes) -> Result<Metadata, String> {
     let read = etcdserverpb::Metadata::decode(data).map_err(text)?;
     Ok(Metadata { member: MemberId(read.node_id.unwrap_or_default()), cluster: read.cluster_id.unwrap_or_default() })
 }
 
-/// Reads a snapshot record.
 pub fn mark(data: Bytes) -> Result<SnapshotRecord, String> {
     let read = walpb::Snapshot::decode(data).map_err(text)?;
     let mark = LogPosition { index: Index(read.index.unwrap_or_default()), term: Term(read.term.unwrap_or_default()) };
     Ok(SnapshotRecord { mark, conf_state: read.conf_state })
 }
 
-/// Whether a hard state is the one before the first election and the first commit: etcd never writes that one.
+/// Whether this is the initial hard state, before any election or commit. etcd never writes it.
 #[must_use]
 pub fn is_empty(state: &HardState) -> bool {
     state.term.0 == 0 && state.vote.is_none() && state.commit.0 == 0
@@ -203,7 +199,7 @@ mod tests {
     use super::super::record::{FrameHead, Record};
     use super::*;
 
-    /// The data of the only frame in `frame`.
+    /// Returns the record data of the single frame in `frame`.
     fn data(frame: &[u8]) -> Bytes {
         let head = FrameHead::parse(frame[..8].try_into().unwrap()).unwrap();
         Record::parse(Bytes::copy_from_slice(&frame[8..8 + head.record_bytes as usize])).unwrap().data

@@ -1,142 +1,132 @@
-//! Why a log could not be read, in etcd's words where etcd has words for it.
+//! Errors from reading a WAL, with etcd's messages where etcd has them.
 //!
-//! The invariant: whatever bytes a file holds, reading it ends in records or in one of these, with the file and the place in it; and
-//! only what a power cut in the middle of a write can explain counts as repairable.
+//! Invariant: for any file content, reading yields either records or one of these errors, with the file and offset.
+//! Only errors that a power loss during a write can explain are repairable.
 
 use std::path::{Path, PathBuf};
 
 use crate::fault::Fault;
 
-/// What is wrong at one place of one file.
+/// The kind of corruption found at one offset of a segment.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum DecodeErrorKind {
     /// The file ends inside a frame.
     #[error("unexpected EOF")]
     UnexpectedEof,
-    /// The frame says that it is longer than the rest of the file.
+    /// The frame's length exceeds the rest of the file.
     #[error("unexpected EOF: [wal] max entry size limit exceeded, recBytes: {record_bytes}, entryLimit({limit_bytes})")]
     TooLong {
-        /// What the frame says.
+        /// The length in the frame header.
         record_bytes: u64,
-        /// What can be there.
+        /// The most that the rest of the file can hold.
         limit_bytes: u64,
     },
-    /// A record of the last file is wrong, and a whole sector of it is zeros: it was never written completely.
+    /// An invalid record in the last segment has an all-zero sector, so it was never written completely.
     #[error("unexpected EOF: a sector of the record was never written")]
     TornWrite,
-    /// The record is longer than any that is ever written.
+    /// The record exceeds the maximum record size.
     #[error("a record of {record_bytes} bytes is longer than any lawful one")]
     Oversize {
-        /// What the frame says.
+        /// The length in the frame header.
         record_bytes: u64,
     },
-    /// A record does not carry the running checksum.
+    /// The record's checksum does not match the running checksum.
     #[error("walpb: crc mismatch: expected: {expected:x} computed: {computed:x}")]
     Crc {
-        /// What the record says.
+        /// The checksum stored in the record.
         expected: u32,
-        /// What its data and all before it give.
+        /// The checksum of its data and all preceding data.
         computed: u32,
     },
-    /// The record's bytes, or those it carries, are no lawful encoding.
+    /// The record or its data is not validly encoded.
     #[error("malformed record: {0}")]
     Malformed(String),
-    /// The record is of a type that is not known.
     #[error("unexpected block type {0}")]
     UnknownType(i64),
-    /// An entry does not follow the one before.
+    /// There is a gap between an entry and the previous one.
     #[error("wal: slice bounds out of range: entry {index} after {last}")]
     Gap {
         /// The entry's index.
         index: u64,
-        /// The last index before it.
+        /// The index of the previous entry.
         last: u64,
     },
-    /// Two metadata records differ: files of two members were mixed.
+    /// Two metadata records differ: segments of different members were mixed.
     #[error("wal: conflicting metadata found")]
     MetadataConflict,
-    /// The record of the snapshot to start from has another term.
+    /// The record of the starting snapshot has a different term.
     #[error("wal: snapshot mismatch")]
     SnapshotMismatch,
-    /// No more can be read from here on, but there was more: this is no write that a crash cut off.
+    /// The readable WAL ends before the store's applied index, so this is data loss and not a torn write.
     #[error("the log ends at entry {last}, but the store has applied entry {applied}")]
     Short {
-        /// The last entry that can be read.
+        /// The index of the last readable entry.
         last: u64,
-        /// How far the store is.
+        /// The store's applied index.
         applied: u64,
     },
 }
 
 impl DecodeErrorKind {
-    /// Whether a write cut off by a crash explains it, so that repair may cut the file there.
+    /// Whether a write torn by a crash explains the error, so that repair may truncate the segment there.
     #[must_use]
     pub const fn is_repairable(&self) -> bool {
         matches!(self, Self::UnexpectedEof | Self::TooLong { .. } | Self::TornWrite)
     }
 }
 
-/// Damage in a file of the log.
+/// Corruption in a WAL segment.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("{kind}: in file '{}' at position: {offset}", base_name(.file))]
 pub struct DecodeError {
-    /// What is wrong.
     pub kind: DecodeErrorKind,
-    /// The file.
     pub file: PathBuf,
-    /// Where the frame starts in which it is wrong.
+    /// Offset of the invalid frame.
     pub offset: u64,
 }
 
-/// Why a log could not be created, opened or read.
+/// An error from creating, opening or reading a WAL.
 #[derive(Debug, thiserror::Error)]
 pub enum WalError {
-    /// The disk failed.
+    /// A disk operation failed.
     #[error(transparent)]
     Fault(#[from] Fault),
-    /// A file is damaged.
+    /// A segment is corrupt.
     #[error(transparent)]
     Damaged(#[from] DecodeError),
-    /// There is a log already where one should be made.
+    /// A WAL already exists where one was to be created.
     #[error("wal: {} exists already", .dir.display())]
     Exists {
-        /// The directory.
         dir: PathBuf,
     },
-    /// No file can hold the place to start from.
+    /// No segment can contain the start index.
     #[error("wal: file not found: no file in {} holds index {index}", .dir.display())]
     FileNotFound {
-        /// The directory.
         dir: PathBuf,
-        /// The index to start from.
         index: u64,
     },
-    /// A file in the middle is gone.
+    /// A segment in the middle of the sequence is missing.
     #[error("wal: file sequence numbers (starting from {seq}) do not increase continuously in {}", .dir.display())]
     Sequence {
-        /// The directory.
         dir: PathBuf,
-        /// The number after which one is missing.
+        /// The sequence number after which a segment is missing.
         seq: u64,
     },
-    /// There is no record of the snapshot to start from.
+    /// The WAL has no record of the starting snapshot.
     #[error("wal: snapshot not found: no record of index {index} in {}", .dir.display())]
     SnapshotNotFound {
-        /// The directory.
         dir: PathBuf,
-        /// The index to start from.
         index: u64,
     },
-    /// No metadata record, so nobody knows whose log it is.
+    /// The WAL has no metadata record, so its owner is unknown.
     #[error("wal: no metadata in {}", .dir.display())]
     NoMetadata {
-        /// The directory.
         dir: PathBuf,
     },
 }
 
 impl WalError {
-    /// Whether cutting the last file may help.
+    /// Whether truncating the last segment may fix the error.
     #[must_use]
     pub const fn is_repairable(&self) -> bool {
         matches!(self, Self::Damaged(error) if error.kind.is_repairable())

@@ -1,7 +1,7 @@
-//! What the fuzzer calls, and the stable tests too: any bytes as the files of a log.
+//! Fuzz target that treats arbitrary bytes as WAL segments. The regular tests call it too.
 //!
-//! The invariant it checks: whatever the bytes, opening and repairing end, without a panic, in a log or in a typed error; a log that
-//! was opened opens again with the same content, takes writes, and has them afterwards.
+//! It checks that opening and repairing always terminate without a panic, in a WAL or a typed error. A WAL that opened
+//! must reopen with the same content, accept writes and retain them.
 
 use std::path::Path;
 use std::pin::pin;
@@ -17,29 +17,29 @@ use super::{Name, Options, Wal, WalError, marks};
 use crate::disk::{Disk, MemoryDisk};
 use crate::fault::Fault;
 
-/// What became of the bytes.
+/// The result of opening the input as a WAL.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Outcome {
-    /// They are a log with so many entries after the newest mark, possibly after repair.
+    /// The WAL opened, possibly after repair.
     Opened {
-        /// Entries after the mark.
+        /// Number of entries after the newest snapshot record.
         entries: usize,
-        /// Whether its end was cut off.
+        /// Whether a torn tail was truncated.
         was_repaired: bool,
     },
-    /// They are not, and this is what an operator would read.
+    /// The WAL was rejected with this error message.
     Refused(String),
 }
 
 const DIR: &str = "wal";
 const SEGMENT_BYTES: u64 = 4096;
 
-/// Takes the bytes for a log of one file; then, cut in two, for a log of two; then for what a sound log says. Answers for the
-/// first.
+/// Opens `input` three ways: as one segment, split into two segments, and as instructions for building a WAL with valid
+/// checksums. Returns the outcome of the first.
 ///
 /// # Panics
 ///
-/// If a log that was opened does not keep what it holds: then there is a bug.
+/// If a WAL that opened loses its content, which indicates a bug.
 #[must_use]
 pub fn decode_and_repair(input: &[u8]) -> Outcome {
     let outcome = open_and_extend(&[input]);
@@ -49,11 +49,11 @@ pub fn decode_and_repair(input: &[u8]) -> Outcome {
     outcome
 }
 
-/// Runs a future over a [`MemoryDisk`], which never makes anyone wait.
+/// Runs a future that completes on its first poll, as operations on a [`MemoryDisk`] do.
 ///
 /// # Panics
 ///
-/// If it waits all the same.
+/// If the future is pending.
 pub fn ready<F: Future>(future: F) -> F::Output {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(output) => output,

@@ -1,7 +1,8 @@
-//! Logs for fuzzers whose frames check out: since each frame carries a checksum, changed bytes hardly ever say something else.
+//! Builds WALs with valid checksums from fuzzer input. Mutating raw bytes would almost always just fail the checksum.
 //!
-//! An item of an input is three bytes – what, and two small numbers – and a rest. Entries follow each other, and a mark is, as members write
-//! them, of an entry that is committed and stays, or of one behind the end; what else the log says is free.
+//! Each input item is an opcode byte, two argument bytes and a payload. Entries are consecutive. As in a real WAL, a
+//! snapshot record refers either to a committed entry that is never overwritten or to an index past the end. Everything
+//! else is unconstrained.
 
 use bytes::Bytes;
 use detcd_core::ids::{Index, MemberId, Term, Ticket};
@@ -12,19 +13,19 @@ use super::entry::{self, Metadata, SnapshotRecord};
 use super::record;
 use crate::codec::conf_change::{self, Proposed};
 
-/// A log of one file under way.
+/// Builds a WAL of one segment.
 pub(crate) struct MadeLog {
     bytes: Vec<u8>,
     crc: u32,
-    /// The newest mark, and the terms of the entries behind it.
+    /// The position of the newest snapshot record. `terms` holds the terms of the entries after it.
     marked: LogPosition,
     terms: Vec<Term>,
-    /// Whom numbers mean.
+    /// The members that an item's argument selects from.
     members: [Member; 4],
 }
 
 impl MadeLog {
-    /// A log of the first of these members that holds nothing yet.
+    /// Starts an empty WAL owned by the first of `members`.
     pub(crate) fn begin(members: [Member; 4], cluster: u64) -> Self {
         let (mut bytes, mut crc) = (Vec::new(), 0);
         record::encode_crc(&mut bytes, crc);
@@ -33,7 +34,7 @@ impl MadeLog {
         Self { bytes, crc, marked: LogPosition::ZERO, terms: Vec::new(), members }
     }
 
-    /// A log of nobody in particular, made of items with one byte of length each.
+    /// Builds a WAL with placeholder members from items that each have a one-byte length prefix.
     pub(crate) fn of(input: &[u8]) -> Self {
         let members = [1, 2, 3, 4].map(|id| Member { id: MemberId(id), ..Member::default() });
         let (mut made, mut rest) = (Self::begin(members, 9), input);
@@ -45,7 +46,7 @@ impl MadeLog {
         made
     }
 
-    /// Adds what an item says. One too short says nothing.
+    /// Appends the record that `item` describes. An item that is too short is ignored.
     pub(crate) fn put(&mut self, item: &[u8]) {
         let [what, first, second, rest @ ..] = item else { return };
         let member = self.members[usize::from(*first) % self.members.len()].clone();
@@ -64,7 +65,7 @@ impl MadeLog {
         }
     }
 
-    /// The file.
+    /// Returns the content of the segment.
     pub(crate) fn into_bytes(self) -> Vec<u8> {
         self.bytes
     }
@@ -74,7 +75,7 @@ impl MadeLog {
         LogPosition::new(Index(self.marked.index.0 + self.terms.len() as u64), term)
     }
 
-    /// The next entry; seldom in a later term.
+    /// Appends the next entry, occasionally in a higher term.
     fn entry(&mut self, later: u8, kind: EntryKind, payload: Bytes) {
         let last = self.last();
         let (index, term) = (last.index.next(), Term(last.term.0.max(1) + u64::from(later % 8 == 7)));
@@ -82,7 +83,7 @@ impl MadeLog {
         entry::put_entry(&mut self.bytes, &mut self.crc, &Entry { term, index, kind, payload });
     }
 
-    /// A snapshot at one of the newest entries, or at one that this log never had.
+    /// Appends a snapshot record for one of the newest entries, or for an index past the end of the log.
     fn mark(&mut self, back: u8, voters: u8) {
         let back = usize::from(back % 8);
         if back == 7 {
@@ -98,12 +99,13 @@ impl MadeLog {
         entry::put_mark(&mut self.bytes, &mut self.crc, &SnapshotRecord { mark: self.marked, conf_state });
     }
 
-    /// The entries that follow take the place of some.
+    /// Makes the next entries overwrite some of the newest ones.
     fn overwrite(&mut self, back: u8) {
         self.terms.truncate(self.terms.len().saturating_sub(usize::from(back % 8)));
     }
 
-    /// A hard state that commits all, or nearly all, or more, but nothing less than what is marked.
+    /// Appends a hard state whose commit index is at, shortly before or just past the last entry, but never below the
+    /// newest snapshot record.
     fn state(&mut self, vote: MemberId, back: u8) {
         let last = self.last();
         let commit = match back % 8 {

@@ -1,18 +1,23 @@
-//! The write-ahead log: what a member must not forget, in etcd's own files.
+//! The write-ahead log (WAL), in etcd's file format.
 //!
-//! A log is a run of files in one directory. Each begins with the checksum of the one before, whose log it is, and the newest hard
-//! state; entries never span files. The last file is preallocated, so that an append changes no length; the one after it exists
-//! already as `0.tmp` or `1.tmp`.
+//! A WAL is a sequence of segments in one directory. Each segment starts with the previous segment's checksum, the
+//! metadata and the newest hard state. Entries never span segments. The last segment is preallocated, so appends do not
+//! change its length. The next segment already exists as `0.tmp` or `1.tmp`.
 //!
-//! The invariants:
+//! Invariants:
 //!
-//! * Nothing counts as written before `sync` has returned. Appends only fill a buffer; one write and one sync carry many of them.
-//! * After any failed write, sync or rename the log is not touched again: nobody knows what is on the disk, and a second sync may say
-//!   "fine" about pages that were lost (PostgreSQL's fsyncgate). The member stops and recovers from what is really there.
-//! * A file is released only after the snapshot mark that makes it dispensable is durable.
+//! - Nothing is durable before `sync` returns. Appends only fill a buffer, so one write and one fsync cover many of
+//!   them.
+//! - After a failed write, fsync or rename, the WAL is never touched again. The state of the disk is unknown, and a
+//!   second fsync may report success for pages that were lost (PostgreSQL's fsyncgate). The member stops and recovers
+//!   from what is on disk.
+//! - A segment is released only after the snapshot record that makes it obsolete is durable.
 //!
-//! Reading order: `record` (bytes), `entry` (what they carry), `segment` (files), `decoder`, `recover`, `repair`, `space`, then
-//! `writer` (the active part) and `reader` (evicted entries).
+//! Suggested reading order:
+//!
+//! - Format: record.rs (framing), entry.rs (payloads), segment.rs (files)
+//! - Recovery: decoder.rs, recover.rs, repair.rs
+//! - Operation: space.rs, writer.rs (the writer task), reader.rs (evicted entries)
 
 mod decoder;
 pub mod entry;
@@ -52,71 +57,71 @@ use crate::stats::{LogStats, add};
 use segment::Segment;
 use space::Allocation;
 
-/// Records that need no sync wait in memory up to this size.
+/// Records that need no fsync stay buffered up to this size.
 const LAZY_BYTES_MAX: usize = 128 * 1024;
 
-/// A buffer that grew beyond this is given back.
+/// The write buffer is shrunk to this capacity after each flush.
 const BUFFER_BYTES_KEPT: usize = 4 * 1024 * 1024;
 
-/// A log that starts from nothing.
+/// An empty write, for creating a WAL without initial entries.
 pub const NOTHING: Write = Write { snapshot: None, entries: Vec::new(), hard_state: None, sync: Sync::NotNeeded };
 
-/// Where a log is and how long its files get.
+/// The location and segment size of a WAL.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Options {
-    /// The directory.
     pub dir: PathBuf,
-    /// Length at which a file is cut.
+    /// Size at which a new segment is started.
     pub segment_bytes: u64,
 }
 
 impl Options {
-    /// A log in this directory, with etcd's file length.
+    /// Options for a WAL in `dir` with etcd's segment size.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         Self { dir: dir.into(), segment_bytes: SEGMENT_BYTES }
     }
 }
 
-/// A log that is open for writing: its directory entries, its locks and its end.
+/// A WAL that is open for writing.
 pub struct Wal<D: Disk> {
     disk: D,
     options: Options,
     metadata: Metadata,
-    /// Files that are still needed, locked, oldest first; the last one is written to.
+    /// The locked segments that are still needed, oldest first. The last one is active.
     segments: VecDeque<Segment<D::File>>,
     allocation: Allocation<D::File>,
     end: End,
-    /// The newest hard state, to be repeated at the head of the next file.
+    /// The newest hard state, repeated at the start of the next segment.
     state: HardState,
-    /// The newest entry or mark, which names the next file.
+    /// Index of the newest entry or snapshot record. The next segment is named after it.
     last: Index,
-    /// The newest mark.
+    /// Index of the newest snapshot record.
     newest_mark: Index,
-    /// Whether an I/O call failed, or was given up half-way.
+    /// Whether an I/O call failed or was cancelled midway.
     failed: bool,
     stats: Arc<LogStats>,
 }
 
-/// The end of the last file.
+/// The append position in the active segment.
 struct End {
-    /// Place in the file where `pending` will be written.
+    /// File offset at which `pending` will be written.
     offset: u64,
     /// The running checksum after `pending`.
     crc: u32,
-    /// Frames that are not in the file yet.
+    /// Frames that are not yet written to the file.
     pending: Vec<u8>,
-    /// Whether something in `pending` or the file waits for a sync.
+    /// Whether any record in `pending` or in the file requires an fsync.
     needs_sync: bool,
 }
 
 impl<D: Disk> Wal<D> {
-    /// Makes a new log: built in a directory beside its place, synced, and renamed into it. What an interrupted attempt left beside the
-    /// place is removed; what is in the place is not touched. What a new member starts from, `founding`, is in it from the first moment, so
-    /// that no crash leaves a log without it.
+    /// Creates a WAL by building it in a sibling directory, syncing it and renaming it into place.
+    ///
+    /// Leftovers of an interrupted attempt are removed, but an existing WAL is never touched. The new member's initial
+    /// state, `founding`, is written before the rename, so no crash can leave a WAL without it.
     pub async fn create(disk: D, options: Options, metadata: Metadata, founding: &Write) -> Result<Self, WalError> {
         let dir = options.dir.clone();
         if crate::disk::exists(&disk, &dir).await.map_err(Fault::disk("look for", &dir))? {
-            // An empty directory may have been made for us, and is replaced by the rename.
+            // An empty directory may have been created in advance. The rename replaces it.
             if !disk.list(&dir).await.map_err(Fault::disk("list", &dir))?.is_empty() {
                 return Err(WalError::Exists { dir });
             }
@@ -175,38 +180,34 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// The disk it is on.
     pub const fn disk(&self) -> &D {
         &self.disk
     }
 
-    /// What is counted.
     pub const fn stats(&self) -> &Arc<LogStats> {
         &self.stats
     }
 
-    /// The directory it is in.
     pub fn dir(&self) -> &Path {
         &self.options.dir
     }
 
-    /// How large each of its files is.
     #[must_use]
     pub const fn segment_bytes(&self) -> u64 {
         self.options.segment_bytes
     }
 
-    /// Whose log it is.
     pub const fn metadata(&self) -> Metadata {
         self.metadata
     }
 
-    /// Bytes that are not in the file yet.
+    /// Number of buffered bytes that are not yet written to the file.
     pub fn pending_bytes(&self) -> usize {
         self.end.pending.len()
     }
 
-    /// Adds one write to what the next `sync` makes durable: a snapshot that voids what was before it, then entries, then the hard state.
+    /// Buffers one write for the next `sync`: first its snapshot record, which invalidates the preceding log, then its
+    /// entries, then its hard state.
     pub fn append(&mut self, write: &Write) {
         if let Some(snapshot) = &write.snapshot {
             let conf_state = Some(entry::conf_state(&snapshot.configuration));
@@ -230,7 +231,7 @@ impl<D: Disk> Wal<D> {
         self.end.needs_sync |= needs_sync;
     }
 
-    /// Makes everything appended so far durable. Where nothing of it must be, it may stay in memory for a while.
+    /// Makes everything appended so far durable. If no record requires an fsync, the data may stay buffered.
     pub async fn sync(&mut self) -> Result<(), Fault> {
         if self.end.needs_sync {
             return self.sync_now().await;
@@ -241,11 +242,12 @@ impl<D: Disk> Wal<D> {
         self.unless_failed()
     }
 
-    /// Records that the log may be read from this mark on, makes that durable with everything before it, and only then releases the
-    /// files that no reader needs any more. The caller has made the store durable at the mark or beyond.
+    /// Appends a snapshot record, syncs the WAL, and only then releases the segments that are no longer needed. The
+    /// caller must have made the store durable at or beyond the record's index.
     ///
-    /// While a store that a leader sent waits to be installed, the present one goes on and has marks made. Behind the newer mark they would say nothing, and to whoever takes the
-    /// last one for the newest something wrong.
+    /// A record older than the newest one is not written. This happens while a leader's snapshot waits to be installed
+    /// and the current store keeps taking snapshots. Such a record would be useless, and would mislead a reader that
+    /// takes the last record for the newest.
     pub async fn save_mark(&mut self, marked: &SnapshotRecord) -> Result<(), Fault> {
         if self.newest_mark <= marked.mark.index {
             entry::put_mark(&mut self.end.pending, &mut self.end.crc, marked);
@@ -257,7 +259,8 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Begins the next file if this one has reached its length. Without room for one, this file grows on.
+    /// Starts the next segment if the active one is full. If there is no disk space for it, the active segment keeps
+    /// growing.
     pub async fn cut_if_full(&mut self) -> Result<(), Fault> {
         if self.end.offset + (self.end.pending.len() as u64) < self.options.segment_bytes {
             return Ok(());
@@ -268,24 +271,25 @@ impl<D: Disk> Wal<D> {
         self.cut().await
     }
 
-    /// Makes the next file ahead of need, if there is room.
+    /// Preallocates the next segment, if there is disk space.
     pub async fn prepare(&mut self) -> Result<DiskSpace, Fault> {
         self.unless_failed()?;
         self.allocation.spare.prepare(&self.disk, &self.options.dir, self.options.segment_bytes).await
     }
 
-    /// Whether the next file is there.
+    /// Whether the next segment is preallocated.
     pub const fn room(&self) -> DiskSpace {
         self.allocation.spare.room()
     }
 
     /// Flushes buffered records at a graceful shutdown; nothing acknowledged depends on it. The preallocated next
-    /// segment stays on disk, so that a start on a full disk still has it.
+    /// segment stays on disk, so that it is available after a restart on a full disk.
     pub async fn close(mut self) -> Result<(), Fault> {
         self.sync_now().await
     }
 
-    /// Begins the next file, whose room has been taken. If there is no space for its name, the active file stays active.
+    /// Switches to the preallocated next segment. If the rename fails for lack of space, the active segment stays
+    /// active.
     async fn cut(&mut self) -> Result<(), Fault> {
         self.sync_now().await?;
         let (staged, file) = self.allocation.spare.take().expect("cut follows a prepare that found room");
@@ -309,7 +313,7 @@ impl<D: Disk> Wal<D> {
         let path = dir.join(name.to_string());
         match self.disk.rename(&staged, &path).await.map_err(Fault::disk("rename", &staged)) {
             Err(fault) if fault.is_no_room() => {
-                // The next attempt may write a shorter head.
+                // Erase the header, because the next attempt may write a shorter one.
                 file.write_all_at(&vec![0; head.len()], 0).await.map_err(Fault::disk("write", &staged))?;
                 self.allocation.spare.put_back(staged, file);
                 (self.end.crc, self.failed) = (crc, false);
@@ -347,13 +351,13 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Writes what waits in memory to the file, in one call.
+    /// Writes the buffered frames to the file in one call.
     async fn flush(&mut self) -> Result<(), Fault> {
         self.unless_failed()?;
         if self.end.pending.is_empty() {
             return Ok(());
         }
-        // Stays set if the call fails, and also if this future is dropped in it.
+        // Stays set if the call fails or this future is dropped during it.
         self.failed = true;
         let began = Instant::now();
         let tail = self.tail();
@@ -368,7 +372,7 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Gives up the files that cannot hold an entry from `index` on: everything before the one that may hold it.
+    /// Unlocks the segments that cannot contain an entry at or after `index`.
     fn release_to(&mut self, index: Index) {
         let first_behind = self.segments.iter().position(|segment| segment.name.index >= index);
         let dispensable = first_behind.unwrap_or(self.segments.len()).saturating_sub(1);
@@ -385,14 +389,14 @@ impl<D: Disk> Wal<D> {
     }
 }
 
-/// `dir` with something at the end of its name.
+/// Returns `dir` with `suffix` appended to its name.
 fn beside(dir: &Path, suffix: &str) -> PathBuf {
     let mut name = OsString::from(dir);
     name.push(suffix);
     PathBuf::from(name)
 }
 
-/// The directory that holds the entry of `dir`.
+/// The parent directory of `dir`, or `.` if it has none.
 fn parent(dir: &Path) -> &Path {
     match dir.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,

@@ -1,6 +1,6 @@
-//! Reads evicted entries back from the WAL in bounded batches, also while the WAL is being written.
+//! Reads evicted entries back from the WAL in bounded batches, even while the WAL is being written.
 //!
-//! The reader takes no locks and keeps no file open, so a purge may remove what it is asked for. It stops at the last
+//! The reader takes no locks and keeps no file open, so a purge may remove the requested entries. It stops at the last
 //! requested entry, which is durable, and therefore never parses a record that is still being written.
 
 use std::collections::VecDeque;
@@ -20,10 +20,10 @@ use super::segment::{Name, select};
 use crate::disk::{Access, Disk};
 use crate::fault::Fault;
 
-/// Sequential readers (apply and lagging followers) that continue without rescanning a segment.
+/// Number of sequential readers (apply and lagging followers) that can continue without rescanning a segment.
 const CURSORS_MAX: usize = 16;
 
-/// The size of a batch for callers that scan a WAL offline, and the entries that they keep in memory.
+/// Batch size for offline scans of a WAL, and their limit on entries kept in memory.
 pub const SCAN_BYTES: u64 = 8 << 20;
 
 /// Reads entries from a WAL directory.
@@ -53,7 +53,6 @@ struct Batch {
 }
 
 impl<D: Disk> EntryReader<D> {
-    /// A reader of the WAL in `dir`.
     pub fn new(disk: D, dir: &Path) -> Self {
         Self { disk, dir: dir.to_owned(), cursors: VecDeque::new() }
     }
@@ -87,10 +86,10 @@ impl<D: Disk> EntryReader<D> {
         Ok(batch.entries)
     }
 
-    /// The next entries of a recovered log after `after`, whether evicted or not. Empty at the end of the log.
+    /// Returns the next entries of a recovered log after `after`, whether evicted or not. Empty at the end of the log.
     ///
     /// # Errors
-    /// The WAL cannot be read any more.
+    /// The WAL can no longer be read.
     pub async fn batch_after(&mut self, recovered: &Recovered, after: Index) -> Result<Vec<Entry>, WalError> {
         let Some(range) = recovered.evicted.range_from(after.next()) else {
             return Ok(recovered.entries.iter().filter(|entry| after < entry.index).cloned().collect());
@@ -111,7 +110,7 @@ impl<D: Disk> EntryReader<D> {
         closest.unwrap_or_else(|| Cursor::at_start(oldest))
     }
 
-    /// Adds entries of one segment to `batch`. Returns where the batch became complete, if it did.
+    /// Adds the entries of one segment to `batch`. Returns the position at which the batch became complete, if it did.
     async fn read_segment(&self, start: Cursor, batch: &mut Batch) -> Result<Option<Cursor>, WalError> {
         let path = self.dir.join(start.segment.to_string());
         let file = self.disk.open(&path, Access::Read).await.map_err(Fault::disk("open", &path))?;

@@ -1,6 +1,6 @@
-//! One record of the log as bytes: the frame around it, the running checksum, and the rule that tells a torn write from damage.
+//! Encodes and parses WAL records: framing, the running checksum, and the detection of torn writes.
 //!
-//! Pure: no file is known here. The layout is etcd's to the byte:
+//! This module does no I/O. The layout is byte-for-byte etcd's:
 //!
 //! ```text
 //! 8 bytes, little endian: length of the record; top byte 0x80 | padding if there is padding
@@ -8,8 +8,9 @@
 //! 0..7 zero bytes:        the next frame starts at a multiple of 8
 //! ```
 //!
-//! The checksum is one CRC-32C over the `data` of all records since the log began; each record holds the value after its own data, so a
-//! record that is moved, lost or repeated shows in the next one. Padding and lengths are not covered.
+//! The checksum is a single CRC-32C over the `data` of all records since the start of the WAL. Each record stores the
+//! value after its own data, so a moved, lost or repeated record is detected at the next one. Padding and lengths are
+//! not covered.
 
 use bytes::Bytes;
 use crc32c::crc32c_append;
@@ -20,10 +21,10 @@ use detcd_proto::walpb;
 
 use crate::codec::wire;
 
-/// Length of the field before each record.
+/// Size of the length field before each record.
 pub const FRAME_HEAD_BYTES: u64 = 8;
 
-/// A disk writes this much at once or not at all; a power cut leaves zeros where a whole sector was not written.
+/// A disk writes a sector atomically. After a power loss, a sector that was not written reads as zeros.
 pub const SECTOR_BYTES: u64 = 512;
 
 const FRAME_ALIGN_BYTES: usize = 8;
@@ -34,20 +35,20 @@ const TAG_TYPE: u8 = 0x08;
 const TAG_CRC: u8 = 0x10;
 const TAG_DATA: u8 = 0x1a;
 
-/// What a record holds.
+/// The type of a record.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum Kind {
-    /// Which member and cluster the log belongs to; repeated at the head of every file.
+    /// The member and cluster that own the WAL. Repeated at the start of every segment.
     Metadata,
-    /// An entry of the Raft log.
+    /// A Raft log entry.
     Entry,
-    /// Term, vote and commit.
+    /// The hard state: term, vote and commit index.
     State,
-    /// The running checksum at the end of the file before.
+    /// The running checksum at the end of the previous segment.
     Crc,
-    /// The log may be read from this index on.
+    /// A position from which the WAL can be replayed.
     Snapshot,
-    /// None of these. Zero is one of them: an absent type.
+    /// Any other type, including zero, which means that the field is absent.
     Unknown(i64),
 }
 
@@ -75,19 +76,18 @@ impl Kind {
     }
 }
 
-/// A record as it was read, before its checksum was looked at.
+/// A parsed record whose checksum has not been verified yet.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Record {
-    /// What it holds.
     pub kind: Kind,
-    /// The checksum it carries.
+    /// The running checksum stored in the record.
     pub crc: u32,
-    /// What it carries; a slice of what was read, not a copy.
+    /// The payload. A slice of the read buffer, not a copy.
     pub data: Bytes,
 }
 
 impl Record {
-    /// Reads the bytes between frame head and padding.
+    /// Parses the bytes between the frame header and the padding.
     pub fn parse(bytes: Bytes) -> Result<Self, prost::DecodeError> {
         Self::as_written(&bytes).map_or_else(|| Self::decoded(bytes), Ok)
     }
@@ -101,7 +101,7 @@ impl Record {
         })
     }
 
-    /// The record, if it is in the form that every writer gives it.
+    /// Fast path: parses the record if it is in the canonical encoding that all writers use.
     fn as_written(bytes: &Bytes) -> Option<Self> {
         let [TAG_TYPE, kind @ ..0x80, TAG_CRC, rest @ ..] = &bytes[..] else { return None };
         let mut rest = rest;
@@ -118,12 +118,12 @@ impl Record {
 pub struct FrameHead {
     /// Length of the record.
     pub record_bytes: u64,
-    /// Length of the padding behind it.
+    /// Length of the padding after the record.
     pub pad_bytes: u64,
 }
 
 impl FrameHead {
-    /// Reads a frame head; `None` is the end of the file's records (preallocated zeros).
+    /// Parses a frame header. Returns `None` for preallocated zeros, which mark the end of the segment's records.
     #[must_use]
     pub const fn parse(bytes: [u8; 8]) -> Option<Self> {
         let field = u64::from_le_bytes(bytes);
@@ -135,21 +135,21 @@ impl FrameHead {
         Some(Self { record_bytes: field & LENGTH_MASK, pad_bytes })
     }
 
-    /// Whether these bytes are the head that every writer gives a record of this length. No checksum covers them.
+    /// Whether `bytes` is the canonical header for a record of this length. No checksum covers the header.
     #[must_use]
     pub const fn is_written_as(self, bytes: [u8; 8]) -> bool {
         field_of(self.record_bytes).0 == u64::from_le_bytes(bytes)
     }
 
-    /// Length of what follows the head.
+    /// Length of the record plus its padding.
     #[must_use]
     pub const fn body_bytes(self) -> u64 {
         self.record_bytes + self.pad_bytes
     }
 }
 
-/// Appends the frame of one record to `out` and moves the running checksum on. `parts` are its data, in pieces so that a large payload
-/// is copied only once: into `out`.
+/// Appends one framed record to `out` and updates the running checksum. The data is passed as `parts` so that a large
+/// payload is copied only once, into `out`.
 pub fn encode(out: &mut Vec<u8>, crc: &mut u32, kind: Kind, parts: &[&[u8]]) {
     assert!(kind != Kind::Crc, "a checksum record has no data, and is written by encode_crc");
     let data_bytes = parts.iter().map(|part| part.len()).sum::<usize>();
@@ -167,15 +167,16 @@ pub fn encode(out: &mut Vec<u8>, crc: &mut u32, kind: Kind, parts: &[&[u8]]) {
     out.extend_from_slice(&[0; FRAME_ALIGN_BYTES][..pad_bytes]);
 }
 
-/// Appends the frame that opens a file: the running checksum at the end of the file before, zero in the first file.
+/// Appends the first frame of a segment: the running checksum at the end of the previous segment, or zero for the
+/// first.
 pub fn encode_crc(out: &mut Vec<u8>, previous: u32) {
     let pad_bytes = put_frame_head(out, head_bytes(Kind::Crc, previous));
     put_record_head(out, Kind::Crc, previous);
     out.extend_from_slice(&[0; FRAME_ALIGN_BYTES][..pad_bytes]);
 }
 
-/// Whether a frame body that does not check out was only partly written: some sector of it, or the part of a sector that it touches,
-/// is all zeros. `offset` is the body's place in the file.
+/// Whether an invalid frame body was only partly written, meaning that its part of some sector is all zeros. `offset`
+/// is the body's file offset.
 #[must_use]
 pub fn is_torn(body: &[u8], offset: u64) -> bool {
     let mut rest = body;
@@ -192,9 +193,11 @@ pub fn is_torn(body: &[u8], offset: u64) -> bool {
     false
 }
 
-/// The length that a record tells of itself, as far as the disk wrote that at once with the frame head before it. `offset` is the record's place in the file.
+/// The record length according to the record's own fields, using only bytes in the same sector as the frame header,
+/// which the disk wrote atomically with it. `offset` is the record's file offset.
 ///
-/// `None` if the telling is not there whole: where a crash cut it off, zeros follow, and no writer ends a number with one.
+/// Returns `None` if the length field is incomplete. A field torn by a crash is followed by zeros, and no writer ends a
+/// varint with a zero byte.
 #[must_use]
 pub fn told_bytes(record: &[u8], offset: u64) -> Option<u64> {
     let with_head = (SECTOR_BYTES - offset % SECTOR_BYTES) % SECTOR_BYTES;
@@ -209,7 +212,7 @@ pub fn told_bytes(record: &[u8], offset: u64) -> Option<u64> {
     is_whole.then(|| data_bytes.saturating_add((record.len() - data.len()) as u64))
 }
 
-/// The head of a record of this length, and the length of its padding.
+/// The frame header for a record of this length, and the length of its padding.
 const fn field_of(record_bytes: u64) -> (u64, u64) {
     let pad_bytes = record_bytes.next_multiple_of(FRAME_ALIGN_BYTES as u64) - record_bytes;
     let top = if pad_bytes == 0 { 0 } else { PADDED | pad_bytes };
@@ -295,7 +298,7 @@ mod tests {
             let written = walpb::Record { r#type: Some(2), crc: Some(crc), data }.encode_to_vec();
             let whole = Record::as_written(&written.clone().into()).expect("every writer writes it so");
             assert_eq!(Record::decoded(written.clone().into()), Ok(whole));
-            // Whatever else it takes it reads in the same way.
+            // Any mutated input that the fast path accepts must decode the same way with prost.
             for (at, wrong) in
                 (0..written.len().min(16)).flat_map(|at| [0, 1, 7, 0x1a, 0x7f, 0x80, 0xff].map(|wrong| (at, wrong)))
             {

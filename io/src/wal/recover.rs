@@ -1,8 +1,9 @@
-//! From the files of a log back to what a member must not have forgotten.
+//! Recovers a member's durable Raft state from the WAL.
 //!
-//! The invariant: what comes back is what some moment of the writer's life had appended – a prefix of its records – or an error that
-//! names file and place. Later records overrule earlier ones: the last hard state counts, and an entry replaces everything from its
-//! index on. Nothing is changed on the disk before the whole log was read without an error, and then only behind its last good frame.
+//! Invariant: recovery yields either a prefix of the records that the writer appended, or an error with the file and
+//! offset. Later records override earlier ones: the last hard state wins, and an entry replaces all entries from its
+//! index on. The disk is not modified until the whole WAL has been read without error, and then only past the last
+//! valid frame.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -23,21 +24,20 @@ use crate::disk::{Access, Disk, File};
 use crate::fault::Fault;
 use crate::mutants::mutated;
 
-/// What a log says.
+/// The state recovered from a WAL.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Recovered {
-    /// Whose log it is.
     pub metadata: Metadata,
     /// The newest hard state.
     pub hard_state: HardState,
-    /// The oldest entries after the mark that reading started from, if the memory limit did not hold all of them.
+    /// The oldest entries after the starting snapshot record, if not all entries fit within the memory limit.
     pub evicted: EvictedEntries,
-    /// The entries after those, without a gap.
+    /// The entries after the evicted ones, without gaps.
     pub entries: Vec<Entry>,
 }
 
 impl Recovered {
-    /// The position of the last entry, or `base`, from which the WAL was read, if there is none.
+    /// The position of the last entry. If there is none, returns `base`, the position from which the WAL was read.
     #[must_use]
     pub fn last(&self, base: LogPosition) -> LogPosition {
         self.entries.last().map(Entry::mark).or_else(|| self.evicted.last()).unwrap_or(base)
@@ -61,28 +61,30 @@ impl Recovered {
     }
 }
 
-/// A log opened at its newest mark.
+/// A WAL opened at its newest snapshot record.
 pub struct Opened<D: Disk> {
-    /// The log, ready to be written.
+    /// The WAL, ready for appends.
     pub wal: Wal<D>,
-    /// What it says after the mark.
+    /// The state after the snapshot record.
     pub recovered: Recovered,
-    /// The mark.
+    /// The position of the snapshot record.
     pub mark: LogPosition,
 }
 
-/// How far a log reaches at least, if it is this member's: what the store of an only voter has applied was in its log before. A log that ends
-/// earlier has rotted, however much its end looks like a write that a crash cut off, and nothing of it is cut or wiped.
+/// A lower bound on the last index in the WAL of a sole voter: every entry that its store has applied was written to
+/// its WAL first. A WAL that ends earlier is corrupt, even if its tail looks like a torn write, and is never truncated
+/// or zeroed.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct AppliedFloor {
-    /// The only voter.
+    /// The sole voter. The bound applies only to a WAL that this member owns.
     pub member: MemberId,
-    /// How far its store is.
+    /// The store's applied index.
     pub applied: Index,
 }
 
 impl AppliedFloor {
-    /// Holds what was read, from `start` on, against it; nothing more can be read behind `offset` of `file`.
+    /// Checks that the log recovered from `start` reaches the bound. `file` and `offset` locate the end of the readable
+    /// WAL.
     fn check(self, recovered: &Recovered, start: LogPosition, (file, offset): (&Path, u64)) -> Result<(), WalError> {
         let last = recovered.last(start).index;
         if recovered.metadata.member != self.member || self.applied <= last {
@@ -93,16 +95,17 @@ impl AppliedFloor {
     }
 }
 
-/// Reads the snapshot records that may be started from, oldest first, in whatever order they were written: those whose entry is known to be committed. The newest is
-/// the one to start from.
+/// Returns the snapshot records whose entries are known to be committed, sorted by index regardless of write order.
+/// Replay should start from the last one.
 ///
-/// A cut-off last write ends the scan without an error, as it does not concern the records before it.
+/// A torn final write ends the scan without an error, because it does not affect earlier records.
 pub async fn marks<D: Disk>(disk: &D, dir: &Path) -> Result<Vec<SnapshotRecord>, WalError> {
     let names = names(disk, dir).await?;
     marks_in(disk, dir, &names).await
 }
 
-/// The same without files that cannot hold a record of this index or behind it: damage there does not matter to who looks for one.
+/// Like [`snapshot_records`], but skips segments that cannot contain a record at or after `index`, so corruption in
+/// them is ignored.
 pub async fn marks_from<D: Disk>(disk: &D, dir: &Path, index: Index) -> Result<Vec<SnapshotRecord>, WalError> {
     let names = names(disk, dir).await?;
     let first = names.iter().rposition(|name| name.index <= index).unwrap_or(0);
@@ -134,7 +137,7 @@ async fn marks_in<D: Disk>(disk: &D, dir: &Path, names: &[Name]) -> Result<Vec<S
     Ok(found)
 }
 
-/// Reads a log from `start` on without locking or changing it; a cut-off last write is passed over.
+/// Reads a WAL from `start` without locking or modifying it. A torn final write is ignored.
 pub async fn read<D: Disk>(disk: &D, dir: &Path, start: LogPosition) -> Result<Recovered, WalError> {
     read_within(disk, dir, start, u64::MAX).await
 }
@@ -149,7 +152,8 @@ pub async fn read_within<D: Disk>(
     read_from(disk, dir, start, resident_bytes_max).await.map(|(recovered, _)| recovered)
 }
 
-/// Like [`read`], from the newest mark on. If that is `believed`, which may be wrong, the log is read once.
+/// Like [`read`], starting at the newest snapshot record. If the hint `believed` is that record, the WAL is read only
+/// once.
 pub async fn read_newest<D: Disk>(disk: &D, dir: &Path, believed: LogPosition) -> Result<Recovered, WalError> {
     if let Ok((recovered, newest)) = read_from(disk, dir, believed, u64::MAX).await
         && newest == Some(believed)
@@ -160,7 +164,7 @@ pub async fn read_newest<D: Disk>(disk: &D, dir: &Path, believed: LogPosition) -
     read(disk, dir, newest).await
 }
 
-/// Also tells the newest mark that was read and may be started from.
+/// Reads a WAL from `start`. Also returns the newest committed snapshot record that it saw.
 async fn read_from<D: Disk>(
     disk: &D,
     dir: &Path,
@@ -180,8 +184,8 @@ async fn read_from<D: Disk>(
 }
 
 impl<D: Disk> Wal<D> {
-    /// Opens a log for writing and reads it from `start` on. Every file from there on is locked. Damage is an error; of a log that ends
-    /// in a write cut off by a crash, [`Wal::open_repairing`] saves what came before.
+    /// Opens a WAL for writing and replays it from `start`, locking every segment from there on. Any corruption is an
+    /// error. Use [`Wal::open_repairing`] to recover a WAL that ends in a torn write.
     pub async fn open(disk: D, options: Options, start: LogPosition) -> Result<(Self, Recovered), WalError> {
         if !mutated!(NamesNotSettled) {
             settle(&disk, &options.dir).await?;
@@ -189,7 +193,7 @@ impl<D: Disk> Wal<D> {
         Self::open_above(disk, options, start, None, u64::MAX).await
     }
 
-    /// The same for a log that reaches `floor`.
+    /// Like [`Wal::open`], but fails if the WAL does not reach `floor`.
     async fn open_above(
         disk: D,
         options: Options,
@@ -214,9 +218,11 @@ impl<D: Disk> Wal<D> {
         floor.map_or(Ok(()), |floor| floor.check(recovered, start, end))
     }
 
-    /// Opens a log at its newest mark. If that is `believed`, which may be wrong, the log is read once, and no file before the one that may hold it;
-    /// otherwise it is read whole to find the newest mark, and then from there on, and repaired if it ends in a write cut off by a crash. One that does not reach `floor` is an
-    /// error, and left as it is.
+    /// Opens a WAL at its newest snapshot record.
+    ///
+    /// If the hint `believed` is that record, the WAL is read once, starting at the segment that may contain it.
+    /// Otherwise the whole WAL is scanned for the newest record, then replayed from there and repaired if it ends in a
+    /// torn write. A WAL that does not reach `floor` is an error and is left unmodified.
     pub async fn open_newest(
         disk: D,
         options: Options,
@@ -237,7 +243,7 @@ impl<D: Disk> Wal<D> {
         if !mutated!(NamesNotSettled) {
             settle(&disk, &options.dir).await?;
         }
-        // Whatever is wrong is wrong again below, where it is told as it should be: nothing was changed yet.
+        // Errors can be ignored here: nothing has been modified yet, so the slow path below hits and reports them.
         if let Ok((wal, recovered, newest)) =
             Self::replayed(disk.clone(), options.clone(), believed, resident_bytes_max).await
             && newest == Some(believed)
@@ -251,7 +257,8 @@ impl<D: Disk> Wal<D> {
         Ok(Opened { wal, recovered, mark: newest })
     }
 
-    /// Reads a log from `start` on, with every file from there on locked and nothing changed. Also tells the newest mark that was read and may be started from.
+    /// Replays a WAL from `start`, locking every segment from there on without modifying any. Also returns the newest
+    /// committed snapshot record that it saw.
     async fn replayed(
         disk: D,
         options: Options,
@@ -276,7 +283,8 @@ impl<D: Disk> Wal<D> {
         Ok((wal, recovered, newest))
     }
 
-    /// Opens a log; if it ends in a write cut off by a crash, repairs it, once, and opens it again. Not if the rest would not reach `floor`.
+    /// Opens a WAL. If it ends in a torn write, repairs it once and opens it again, unless the repaired WAL would not
+    /// reach `floor`.
     pub async fn open_repairing(
         disk: D,
         options: Options,
@@ -310,16 +318,18 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// Wipes what follows the last good frame, so that no later reader takes it for records, and takes the file's room again.
+    /// Zeroes everything after the last valid frame, so that no later reader mistakes it for records, and preallocates
+    /// the segment again.
     ///
-    /// What a crash left of unordered sectors behind a frame head that was not written is lawful there. But so is a head that rotted to
-    /// zero, with good records behind it: so a copy is kept of what is wiped, if it is not zeros.
+    /// Data there can be legitimate: sectors reach the disk out of order, so a crash may leave some after an unwritten
+    /// frame header. But a header corrupted to zero and followed by valid records looks the same, so non-zero data is
+    /// backed up first.
     async fn clear_tail(&self) -> Result<(), Fault> {
         let (offset, tail) = (self.end.offset, self.tail());
         let size = tail.file.size().await.map_err(Fault::disk("read the length of", &tail.path))?;
         assert!(offset <= size, "the last good frame lies in the file");
         if offset == size {
-            // What was read may be known only to the system's memory: it counts from now on, so it is synced like the rest.
+            // The data just read may exist only in the page cache. It is relied on from now on, so sync it.
             return tail.file.sync_all().await.map_err(Fault::disk("sync", &tail.path));
         }
         let is_zero = is_zero_from(&*tail.file, offset).await.map_err(Fault::disk("read", &tail.path))?;
@@ -330,10 +340,10 @@ impl<D: Disk> Wal<D> {
         if !is_zero || !(size - offset).is_multiple_of(FRAME_HEAD_BYTES) {
             tail.file.set_size(offset).await.map_err(Fault::disk("truncate", &tail.path))?;
         }
-        // Room for whole frame heads: fewer zeros than one has would pass for a torn one.
+        // Round up to whole frame headers: a shorter run of zeros would look like a torn header.
         let size = offset + (size - offset).next_multiple_of(FRAME_HEAD_BYTES);
         match tail.file.allocate(size).await.map_err(Fault::disk("preallocate", &tail.path)) {
-            // No record needs the zeros. The next file will not find room either, and then proposals are closed.
+            // No record needs this space yet. Allocating the next segment will fail too, which stops proposals.
             Err(fault) if fault.is_no_room() => tracing::warn!(%fault, "no room for the WAL file's tail"),
             done => done?,
         }
@@ -341,8 +351,8 @@ impl<D: Disk> Wal<D> {
     }
 }
 
-/// Makes the names of the log and its files durable: the process that made them may have been killed before it could, and what is read here is
-/// relied on from now on.
+/// Syncs the WAL directory and its parent. The process that created their entries may have been killed before syncing
+/// them, and what is read here is relied on from now on.
 async fn settle<D: Disk>(disk: &D, dir: &Path) -> Result<(), Fault> {
     for dir in [dir, parent(dir)] {
         disk.sync_dir(dir).await.map_err(Fault::disk("sync", dir))?;
@@ -350,7 +360,6 @@ async fn settle<D: Disk>(disk: &D, dir: &Path) -> Result<(), Fault> {
     Ok(())
 }
 
-/// What files are opened for.
 #[derive(Clone, Copy, Eq, PartialEq)]
 enum Mode {
     Read,
@@ -385,7 +394,7 @@ async fn sources<F: File>(segments: &VecDeque<Segment<F>>) -> Result<VecDeque<So
     Ok(sources)
 }
 
-/// The state of reading a log.
+/// The state of a WAL replay.
 struct Replay {
     start: LogPosition,
     is_start_found: bool,
@@ -393,7 +402,7 @@ struct Replay {
     hard_state: HardState,
     entries: ReplayedEntries,
     marks: Vec<LogPosition>,
-    /// The last entry that was passed over because it stands at the start or before it.
+    /// The last entry that was skipped because it is at or before the start.
     before: Option<LogPosition>,
     last: Index,
 }
@@ -450,7 +459,8 @@ impl Replay {
         Ok(())
     }
 
-    /// A mark of an entry that was read only says that the store has it. Any other one came from a leader with the store, and what was read before it is void.
+    /// A snapshot record for an entry that was read only means that the store contains that entry. Any other record
+    /// belongs to a leader's snapshot and invalidates the entries read before it.
     fn on_mark(&mut self, mark: LogPosition) {
         let is_own = mark != self.start || mark == LogPosition::ZERO || self.before == Some(mark);
         if !is_own {
@@ -464,21 +474,21 @@ impl Replay {
         self.last = entry.index;
         if entry.index <= self.start.index {
             self.before = Some(entry.mark());
-            // Whatever was read behind it was overwritten with it. etcd keeps that, and would start with entries of an older term behind
-            // the snapshot.
+            // This entry overwrote all entries read after its index. etcd keeps them, and would start with entries of
+            // an older term after the snapshot.
             self.entries.clear();
             return Ok(());
         }
         self.entries.put(entry)
     }
 
-    /// The newest mark that was read and whose entry is known to be committed.
+    /// The newest snapshot record read so far whose entry is known to be committed.
     fn newest(&self) -> Option<LogPosition> {
         let known = self.marks.iter().filter(|mark| mark.index <= self.hard_state.commit);
         known.max_by_key(|mark| mark.index).copied()
     }
 
-    /// What was read, and the index that names the next file.
+    /// Returns the recovered state and the index after which the next segment is named.
     fn finish(self, dir: &Path) -> Result<(Recovered, Index), WalError> {
         let Some(metadata) = self.metadata else {
             return Err(WalError::NoMetadata { dir: dir.to_owned() });

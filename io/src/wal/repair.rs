@@ -1,9 +1,11 @@
-//! Cuts a write that a crash left unfinished off the end of a log.
+//! Truncates a torn write at the end of a WAL.
 //!
-//! The invariant: nothing that could still be read is destroyed. The whole file is copied and synced, with its directory entry, before a
-//! byte of it is cut; an earlier copy is not replaced; and only what a cut-off write explains is cut. Everything else is left as it is.
+//! Invariant: no readable data is destroyed. Before truncating, the whole segment is copied, and the copy and its
+//! directory entry are synced. An earlier copy is never replaced. Only corruption that a torn write explains is
+//! truncated; anything else is left as is.
 //!
-//! A full disk must not prevent a start. There only the discarded bytes are copied, and nothing if even they do not fit.
+//! A full disk must not prevent startup. In that case only the discarded bytes are copied, or nothing if even they do
+//! not fit.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -17,25 +19,24 @@ use crate::fault::Fault;
 
 const CHUNK_BYTES: usize = 1024 * 1024;
 
-/// What repair did.
+/// The outcome of a repair.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Repaired {
-    /// The last file is sound in itself; nothing was changed. If the log cannot be read, the damage is in an earlier one.
+    /// The last segment is intact and was not modified. If the WAL is unreadable, an earlier segment is corrupt.
     Sound,
-    /// The last file was cut.
+    /// The last segment was truncated.
     Cut {
-        /// The file.
         file: PathBuf,
-        /// Its length now.
+        /// The new length of the file.
         offset: u64,
-        /// The copy of what it was.
+        /// The backup of the original content.
         copy: PathBuf,
     },
-    /// The last file was cut, and the disk had no space for a copy.
+    /// The last segment was truncated, and there was no disk space for a backup.
     CutWithoutCopy,
 }
 
-/// Repairs the last file of a log, if its end is a write that a crash cut off. Damage of any other kind is the error that is returned.
+/// Repairs the last segment if it ends in a torn write. Any other corruption is returned as an error.
 pub async fn repair<D: Disk>(disk: &D, dir: &Path) -> Result<Repaired, WalError> {
     let Some(name) = names(disk, dir).await?.pop() else {
         return Err(WalError::FileNotFound { dir: dir.to_owned(), index: 0 });
@@ -53,7 +54,7 @@ pub async fn repair<D: Disk>(disk: &D, dir: &Path) -> Result<Repaired, WalError>
     Ok(copy.0.map_or(Repaired::CutWithoutCopy, |copy| Repaired::Cut { file: path, offset, copy }))
 }
 
-/// The end of the last intact record of a segment, and the damage that follows it.
+/// Returns the end of a segment's last intact record, and the corruption that follows it, if any.
 async fn find_end<F: File>(file: &Arc<F>, path: &Path) -> Result<(u64, Option<WalError>), Fault> {
     let mut decoder = Decoder::new(VecDeque::from([Source::new(Arc::clone(file), path.to_owned()).await?]));
     loop {
@@ -65,7 +66,7 @@ async fn find_end<F: File>(file: &Arc<F>, path: &Path) -> Result<(u64, Option<Wa
     }
 }
 
-/// The path of a segment's copy, unless the disk had no space for one.
+/// The path of a segment's backup, or `None` if there was no disk space for one.
 pub(super) struct KeptCopy(Option<PathBuf>);
 
 impl KeptCopy {
@@ -74,7 +75,7 @@ impl KeptCopy {
     }
 }
 
-/// Makes a durable copy of a segment before the bytes behind its last intact record are discarded.
+/// Makes a durable backup of a segment before the bytes after its last intact record are discarded.
 pub(super) async fn keep_copy<D: Disk>(
     disk: &D,
     dir: &Path,
@@ -111,7 +112,7 @@ enum Part {
 async fn try_copy<D: Disk>(disk: &D, dir: &Path, file: &D::File, path: &Path, part: Part) -> Result<PathBuf, Fault> {
     let copy = free_name(disk, path).await.map_err(Fault::disk("look beside", path))?;
     if let Err(fault) = copy_part(disk, file, path, &copy, part).await {
-        // Half a copy helps nobody and may be what fills the disk. The file itself is untouched.
+        // A partial copy is useless and may be what fills the disk. The segment itself is untouched.
         let _ = disk.remove_file(&copy).await;
         return Err(fault);
     }

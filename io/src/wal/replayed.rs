@@ -1,4 +1,4 @@
-//! The entries that a replay of the WAL has found so far, in bounded memory: the oldest are evicted as it goes.
+//! Collects entries during a WAL replay in bounded memory, evicting the oldest as it goes.
 
 use std::collections::VecDeque;
 
@@ -8,7 +8,7 @@ use detcd_core::raft::{Entry, EvictedEntries};
 
 use super::error::DecodeErrorKind;
 
-/// Entries after `base`, without a gap.
+/// The entries after `base`, without gaps.
 pub(super) struct ReplayedEntries {
     base: Index,
     last: Index,

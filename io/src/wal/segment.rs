@@ -1,8 +1,8 @@
-//! The files of a log: their names, the one made ahead of need, and the removal of those that are no longer needed.
+//! WAL segment files: naming, preallocation of the next segment, and purging.
 //!
-//! The invariant: sequence numbers in the directory have no gap from the oldest file to the newest, at every moment and after a power
-//! cut at every moment. So files appear only by a rename that is synced before anything is written to them for keeps, and go one
-//! by one, oldest first, each removal synced before the next.
+//! Invariant: the sequence numbers in the directory never have a gap, even after a power loss at any point. A segment
+//! is therefore added only by a rename that is synced before any acknowledged write goes to it. Segments are removed
+//! one at a time, oldest first, and each removal is synced before the next.
 
 use std::fmt;
 use std::io;
@@ -16,20 +16,20 @@ use super::record::FRAME_HEAD_BYTES;
 use crate::disk::{Access, Disk, File, Kind, Lock};
 use crate::fault::Fault;
 
-/// A file of the log is cut when it has reached this length. Not a power of two: etcd's number.
+/// Size at which a new segment is started. This is etcd's value, which is not a power of two.
 pub const SEGMENT_BYTES: u64 = 64 * 1000 * 1000;
 
-/// The name of a file of the log: its place in the sequence, and the index of the first entry that may be in it.
+/// A segment's file name: its sequence number and the first index that it may contain.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub struct Name {
-    /// Counts from zero, without a gap.
+    /// Counts from zero, without gaps.
     pub seq: u64,
-    /// No entry from here on is in an earlier file, unless it was overwritten later.
+    /// No earlier segment contains an entry at or after this index, except entries that were later overwritten.
     pub index: Index,
 }
 
 impl Name {
-    /// Reads a file name; `None` if it is none of ours.
+    /// Parses a file name. Returns `None` if it is not a segment name.
     #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
         let (seq, index) = name.strip_suffix(".wal")?.split_once('-')?;
@@ -43,7 +43,7 @@ impl fmt::Display for Name {
     }
 }
 
-/// A file of the log that is open, and locked if the log is open for writing.
+/// An open segment. It is locked if the WAL is open for writing.
 pub(crate) struct Segment<F> {
     pub(crate) name: Name,
     pub(crate) path: PathBuf,
@@ -51,7 +51,7 @@ pub(crate) struct Segment<F> {
 }
 
 impl<F: File> Segment<F> {
-    /// Opens a file of the log to append to the log, and takes its lock.
+    /// Opens a segment for writing and locks it.
     pub(crate) async fn open<D: Disk<File = F>>(disk: &D, dir: &Path, name: Name) -> Result<Self, Fault> {
         let path = dir.join(name.to_string());
         let file = disk.open(&path, Access::Write).await.map_err(Fault::disk("open", &path))?;
@@ -60,7 +60,7 @@ impl<F: File> Segment<F> {
     }
 }
 
-/// The names of the log's files, oldest first. Files of other names are passed over, with a warning unless they are known to occur.
+/// Lists the segments, oldest first. Other files are skipped, with a warning unless they are `.tmp` or `.broken` files.
 pub async fn names<D: Disk>(disk: &D, dir: &Path) -> Result<Vec<Name>, Fault> {
     let mut found = Vec::new();
     for name in disk.list(dir).await.map_err(Fault::disk("list", dir))? {
@@ -77,14 +77,14 @@ pub async fn names<D: Disk>(disk: &D, dir: &Path) -> Result<Vec<Name>, Fault> {
     Ok(found)
 }
 
-/// The files to read when starting from `index`: the newest that can hold it, and all after it.
+/// The segments to read when starting from `index`: the newest that can contain it, and all later ones.
 pub(crate) fn select<'names>(dir: &Path, names: &'names [Name], index: Index) -> Result<&'names [Name], WalError> {
     let Some(first) = names.iter().rposition(|name| name.index <= index) else {
         return Err(WalError::FileNotFound { dir: dir.to_owned(), index: index.0 });
     };
     let selected = &names[first..];
     for pair in selected.windows(2) {
-        // etcd's own check does not look behind number zero; a gap there shows in the checksums instead.
+        // As in etcd, a gap after sequence number zero is not checked here. The checksums detect it instead.
         if pair[0].seq != 0 && pair[1].seq != pair[0].seq.wrapping_add(1) {
             return Err(WalError::Sequence { dir: dir.to_owned(), seq: pair[0].seq });
         }
@@ -98,15 +98,15 @@ pub enum DiskSpace {
     /// The reserve is complete.
     #[default]
     Enough,
-    /// The disk is full and the reserve is in use: requests that add data are refused.
+    /// The disk is full and the reserve is in use: requests that add data are rejected.
     None,
-    /// The reserve is used up, too: no entries are accepted.
+    /// The reserve is used up too: no entries are accepted.
     Exhausted,
 }
 
-/// The next file of the log, made ahead of need so that a full disk shows while there is still room to write.
+/// The next segment, preallocated so that a full disk is detected while the active segment still has space.
 pub(crate) struct Spare<F> {
-    /// Which of the two names comes next: etcd alternates, from zero in each process.
+    /// Selects the next file name. Like etcd, each process alternates between two names, starting at zero.
     made: u64,
     ready: Option<(PathBuf, Arc<F>)>,
 }
@@ -120,7 +120,7 @@ impl<F: File> Spare<F> {
         if self.ready.is_some() { DiskSpace::Enough } else { DiskSpace::None }
     }
 
-    /// Makes the file, if it is not there yet.
+    /// Preallocates the file unless that is already done.
     pub(crate) async fn prepare<D: Disk<File = F>>(
         &mut self,
         disk: &D,
@@ -153,8 +153,8 @@ impl<F: File> Spare<F> {
         self.ready = Some((path, file));
     }
 
-    /// Takes over the file that an earlier process left, without releasing its space: on a full disk another program
-    /// could take it. A file that is not all zeros is not adopted, but its name is used next, which wipes it.
+    /// Reuses a spare left by an earlier process without releasing its space, which another program could take on a
+    /// full disk. A file that is not all zeros is not adopted, but its name is used next, which wipes it.
     async fn adopt<D: Disk<File = F>>(&mut self, disk: &D, dir: &Path, size_bytes: u64) -> Result<bool, Fault> {
         for number in 0..2 {
             let path = spare_path(dir, number);
@@ -183,7 +183,7 @@ pub(super) async fn is_zero_from<F: File>(file: &F, offset: u64) -> io::Result<b
     const ZEROS: &[u8] = &[0; 128 * 1024];
     let mut chunk = vec![0; ZEROS.len()];
     let mut place = offset;
-    // A preallocated tail was never written, and is not read either: it would only fill the system's memory with zeros.
+    // Skip ranges that were preallocated but never written. Reading them would only fill the page cache with zeros.
     while let Some(data) = file.data_from(place).await? {
         place = data.start;
         while place < data.end {
@@ -201,24 +201,30 @@ pub(super) async fn is_zero_from<F: File>(file: &F, offset: u64) -> io::Result<b
     Ok(true)
 }
 
-/// A locked file of zeros with its room taken. What an earlier process left under the name is wiped: its bytes behind a shorter head
-/// would be read as records. Its length is one at which a frame may end: fewer zeros than a frame's head would pass for a torn one.
+/// Creates a locked, preallocated file of zeros.
+///
+/// Content left by an earlier process is wiped, because bytes after a shorter header would be read as records. The
+/// length is rounded up to a frame boundary, because a run of zeros shorter than a frame header would look like a torn
+/// write.
 pub(crate) async fn allocated<D: Disk>(disk: &D, path: &Path, size_bytes: u64) -> Result<D::File, Fault> {
     let file = disk.open(path, Access::WriteOrCreate).await.map_err(Fault::disk("create", path))?;
     lock(&file, path).await?;
     file.set_size(0).await.map_err(Fault::disk("truncate", path))?;
     if let Err(error) = file.allocate(size_bytes.next_multiple_of(FRAME_HEAD_BYTES)).await {
-        // Give back what was taken; the failure itself is what counts.
+        // Release any partial allocation. Only the original error is reported.
         let _ = file.set_size(0).await;
         return Err(Fault::disk("preallocate", path)(error));
     }
     Ok(file)
 }
 
-/// Removes the oldest file of the log if there are more than `keep_max`, but not one that a reader from `mark` on may need, or that is still in use. If it did, it answers the file, whose room is free once that is dropped.
-/// One at a time: each takes a sync of the directory, and who removes many has others waiting.
+/// Removes the oldest segment if there are more than `keep_max`, unless it is locked or a replay from `snapshot_index`
+/// may need it. Returns the removed file, whose space is freed when it is dropped.
 ///
-/// The locks alone are not enough: the log's owner gives them back at its end, and this may be under way then.
+/// Only one segment is removed per call, because each removal syncs the directory and would delay the caller's other
+/// work.
+///
+/// Locks alone are not enough: the WAL releases them when it is closed, and a purge may be running at that time.
 pub async fn purge_one<D: Disk>(disk: &D, dir: &Path, keep_max: usize, mark: Index) -> Result<Option<D::File>, Fault> {
     let names = names(disk, dir).await?;
     let is_behind = names.get(1).is_some_and(|next| next.index < mark);
@@ -236,7 +242,8 @@ pub async fn purge_one<D: Disk>(disk: &D, dir: &Path, keep_max: usize, mark: Ind
     Ok(Some(file))
 }
 
-/// Removes all files that [`purge_one`] would, for who has nobody waiting. Says how many went.
+/// Calls [`purge_one`] until nothing is left to purge, for callers that can block. Returns the number of segments
+/// removed.
 pub async fn purge<D: Disk>(disk: &D, dir: &Path, keep_max: usize, mark: Index) -> Result<usize, Fault> {
     let mut removed = 0;
     while purge_one(disk, dir, keep_max, mark).await?.is_some() {
@@ -252,7 +259,6 @@ pub(crate) async fn lock<F: File>(file: &F, path: &Path) -> Result<(), Fault> {
     }
 }
 
-/// Removes a file that need not be there.
 pub(crate) async fn remove_if_there<D: Disk>(disk: &D, path: &Path) -> Result<(), Fault> {
     match disk.remove_file(path).await {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(Fault::disk("remove", path)(error)),

@@ -1,4 +1,4 @@
-//! Disk space for the WAL.
+//! Disk space allocation for the WAL.
 //!
 //! Invariant: the writer appends a record only after the space for it is allocated. A full disk therefore shows as a
 //! failed allocation, which leaves the WAL intact and can be retried, and never as a failed write or fsync.
@@ -15,7 +15,7 @@ use crate::disk::{Disk, File};
 use crate::fault::Fault;
 use crate::mutants::mutated;
 
-/// Upper bound on the size of a record without its payload or member IDs: frame head, checksum, fields and padding.
+/// Upper bound on the size of a record without its payload or member IDs: frame header, checksum, fields and padding.
 const RECORD_OVERHEAD_BYTES: u64 = 80;
 /// Upper bound on an encoded member ID.
 const MEMBER_BYTES: u64 = 11;
@@ -87,11 +87,11 @@ impl<D: Disk> Wal<D> {
         let tail = self.tail();
         let present = tail.file.size().await.map_err(Fault::disk("read the length of", &tail.path))?;
         let needed = self.end.offset + self.end.pending.len() as u64 + bytes;
-        // A segment that repair has truncated gets its full length back in one step. The present length is allocated
-        // already, unless the file is a sparse copy.
+        // A segment that repair has truncated gets its full length back in one step. The current length is already
+        // allocated, unless the file is a sparse copy.
         let lengths = [present.max(self.options.segment_bytes), present, needed];
         for length in lengths.into_iter().filter(|length| needed <= *length) {
-            // Fewer zeros than a frame head would be read as a torn write.
+            // A run of zeros shorter than a frame header would be read as a torn write.
             let (length, tail) = (length.next_multiple_of(FRAME_HEAD_BYTES), self.tail());
             match tail.file.allocate(length).await.map_err(Fault::disk("preallocate", &tail.path)) {
                 Ok(()) => {

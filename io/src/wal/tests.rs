@@ -1,4 +1,4 @@
-//! The log's own promises, one test each, over a disk in memory.
+//! Tests of the WAL's invariants, one per test, on an in-memory disk.
 
 use bytes::Bytes;
 
@@ -43,7 +43,7 @@ fn marked(index: u64) -> SnapshotRecord {
     SnapshotRecord { mark: LogPosition { index: Index(index), term: Term(1) }, conf_state: Some(conf_state) }
 }
 
-/// Appends single entries until so many files are there; says the last index.
+/// Appends single entries until the WAL has `files` segments. Returns the last index.
 fn fill(wal: &mut Wal<MemoryDisk>, files: usize) -> u64 {
     let mut index = 0;
     while wal.segments.len() < files {
@@ -167,7 +167,7 @@ fn full_files_are_cut_to_their_length_and_the_next_begins_with_what_is_needed() 
     let recovered = reopen(&disk, 512, LogPosition::ZERO).unwrap();
     assert_eq!(recovered.entries.len() as u64, last);
     assert_eq!(recovered.hard_state, state(1, last));
-    // The head alone says whose log it is and the newest state.
+    // The last segment has only its header, which holds the metadata and the newest hard state.
     let names = ready(names(&disk, Path::new("member/wal"))).unwrap();
     assert_eq!(names, cuts);
     assert_eq!(cuts[3].index, Index(last + 1));
@@ -202,9 +202,9 @@ fn a_mark_releases_only_the_files_before_the_one_that_may_hold_it() {
     assert!(matches!(reopen(&disk, 512, LogPosition::ZERO), Err(WalError::FileNotFound { .. })));
 }
 
-/// Opens at the newest mark, where one believes it to be.
+/// Opens the WAL at its newest snapshot record, with `believed` as the hint.
 fn open_newest(disk: &MemoryDisk, believed: LogPosition) -> Result<(Recovered, LogPosition), WalError> {
-    // A reader reads what a member that opens it does, before that mends anything.
+    // A read-only replay before any repair must yield the same state as opening for writing.
     let read = ready(read_newest(disk, &options(512).dir, believed)).ok();
     let Opened { recovered, mark, .. } = ready(Wal::open_newest(disk.clone(), options(512), believed, None))?;
     assert_eq!(read.as_ref(), Some(&recovered));
@@ -220,7 +220,7 @@ fn files_before_the_newest_mark_are_read_only_to_look_for_it() {
     ready(wal.save_mark(&newest)).unwrap();
     ready(wal.close()).unwrap();
     let mark = |index, term| LogPosition { index: Index(index), term: Term(term) };
-    // An older one, none, one of another term, and two that the log does not have.
+    // Wrong hints: an older record, none, one with another term, and two that are not in the WAL.
     for wrong in [mark(2, 1), LogPosition::ZERO, mark(last, 2), mark(last - 1, 1), mark(last + 9, 1)] {
         let (recovered, found) = open_newest(&disk, wrong).unwrap();
         assert_eq!((recovered.entries, found), (Vec::new(), newest.mark), "{wrong:?}");
@@ -401,7 +401,7 @@ fn a_repair_cuts_nothing_that_rotted() {
     torn.truncate(torn.len() - 8);
     disk.put(&second, torn);
     let mut rotten = disk.bytes(&last).unwrap();
-    // In the data of the metadata record, behind the checksum's frame.
+    // Flip a bit in the data of the metadata record, which follows the CRC frame.
     rotten[16 + 8 + 10] ^= 1;
     disk.put(&last, rotten.clone());
     let error = ready(Wal::open_repairing(disk.clone(), options(512), LogPosition::ZERO, None)).err().unwrap();

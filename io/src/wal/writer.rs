@@ -1,12 +1,15 @@
-//! The active part of the log: takes what waits, writes it at once, syncs at most once for all of it, and says how much is durable.
+//! The WAL writer task: appends queued batches, syncs at most once per group, and reports what is durable.
 //!
-//! The invariants: a write is reported only after the sync that covers it; reports count writes in the order they were asked for; and
-//! after a failure there is one report of it and never another call on the log.
+//! Invariants:
 //!
-//! While a sync runs, more batches gather in the queue: the slower the disk, the larger the groups.
+//! - A write is reported only after the fsync that covers it.
+//! - Reports count writes in submission order.
+//! - A failure is reported once, and the WAL is never used again.
 //!
-//! Writes for which no space can be allocated wait here, in order. The driver stops accepting entries meanwhile, which
-//! bounds them, and sends empty batches to have them retried.
+//! More batches queue up during an fsync, so a slower disk yields larger groups.
+//!
+//! Writes for which no space can be allocated wait here, in order. Meanwhile the driver stops accepting entries, which
+//! bounds their number, and sends empty batches to trigger retries.
 
 use std::collections::VecDeque;
 
@@ -21,64 +24,61 @@ use crate::disk::Disk;
 use crate::fault::Fault;
 use crate::mutants::mutated;
 
-/// No more than this is gathered for one sync, so that no reply waits for an endless group.
+/// A group is closed at this size, which bounds how long a response waits for its fsync.
 const GATHER_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// What the driver asks for at once. An empty batch asks again whether there is room.
+/// One request from the driver. An empty batch retries the allocation of disk space.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Batch {
-    /// What the engine wants written, in its order.
+    /// Raft's writes, in order.
     pub writes: Vec<Write>,
-    /// A mark to be written behind them. The store is durable at its index or beyond.
+    /// A snapshot record to append after the writes. The store must be durable at or beyond its index.
     pub mark: Option<SnapshotRecord>,
 }
 
-/// What the log answers.
+/// A report from the writer to the driver.
 #[derive(Debug)]
 pub enum Report {
     /// The oldest `writes` writes are durable.
     Persisted {
-        /// How many.
         writes: u32,
     },
-    /// A mark is durable, and the files before it are released.
+    /// A snapshot record is durable, and the segments before it are released.
     Marked {
-        /// Its index.
         index: Index,
     },
     /// The disk space left for the WAL has changed.
     Room(DiskSpace),
-    /// The log failed. This is its last report.
+    /// The WAL failed. This is the last report.
     Failed(Fault),
 }
 
-/// The log and its queues. The owner of the other ends never waits to hand in a batch while it leaves reports unread.
+/// The WAL and its channels. To avoid deadlock, the driver never blocks on sending a batch while it leaves reports
+/// unread.
 pub struct Writer<D: Disk> {
     wal: Wal<D>,
     batches: mpsc::Receiver<Batch>,
     reports: mpsc::Sender<Report>,
     room: DiskSpace,
-    /// Batches that wait for disk space, oldest first.
+    /// Batches waiting for disk space, oldest first.
     stalled: VecDeque<Batch>,
 }
 
-/// The other end of the reports is gone: nobody needs this log any more.
+/// The writer must stop: the report receiver was dropped, or the WAL failed.
 struct Unheard;
 
 impl<D: Disk> Writer<D> {
-    /// A writer of this log. It reads batches until their senders are gone.
     pub const fn new(wal: Wal<D>, batches: mpsc::Receiver<Batch>, reports: mpsc::Sender<Report>) -> Self {
         Self { wal, batches, reports, room: DiskSpace::Enough, stalled: VecDeque::new() }
     }
 
-    /// The disk that it writes to.
     pub fn disk(&self) -> &D {
         self.wal.disk()
     }
 
-    /// Serves until the senders of batches are gone, then closes the log; or until the log fails, which is reported.
+    /// Runs until all batch senders are dropped, then closes the WAL. If the WAL fails, reports that and returns.
     pub async fn run(mut self) {
-        // Ahead of the first batch: a member that starts on a full disk learns it before it proposes.
+        // Check before the first batch, so that a member that starts on a full disk knows before it proposes.
         if self.look_for_room(true).await.is_err() {
             return;
         }
@@ -92,7 +92,7 @@ impl<D: Disk> Writer<D> {
         }
     }
 
-    /// One group: what waits is appended, synced and reported.
+    /// Appends, syncs and reports one group of batches.
     async fn serve(&mut self, first: Batch) -> Result<(), Unheard> {
         let mut writes = 0;
         let mut marked = None;
@@ -161,7 +161,8 @@ impl<D: Disk> Writer<D> {
         Ok(None)
     }
 
-    /// Preallocates the next segment, after the responses are on their way, and reports changes of the space left.
+    /// Preallocates the next segment and reports changes in the available space. Runs after the group's reports are
+    /// sent.
     async fn look_for_room(&mut self, is_retry: bool) -> Result<(), Unheard> {
         let room = match self.space(is_retry).await {
             Ok(room) => room,
@@ -182,7 +183,7 @@ impl<D: Disk> Writer<D> {
         if !self.stalled.is_empty() {
             return Ok(DiskSpace::Exhausted);
         }
-        // On a full disk the driver sets the pace of the attempts.
+        // On a full disk, the driver paces the retries.
         if self.room == DiskSpace::Enough || is_retry {
             self.wal.prepare().await?;
         }

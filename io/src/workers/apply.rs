@@ -1,7 +1,7 @@
-//! The applier: committed entries, one by one and in order, through the engine's rules into the store.
+//! The applier: runs committed entries through the state machine, in order, and applies the results to the store.
 //!
-//! Called by the driver in bounded turns. A command that touches many keys is worked off over several turns, and nothing of it is seen before its last. An
-//! entry that cannot be understood or carried out is a [`Fault`]: nothing committed is ever skipped.
+//! The driver calls it in bounded steps. A command that touches many keys spans several steps and is not visible before
+//! the last. An entry that cannot be decoded or executed is a [`Fault`]: a committed entry is never skipped.
 
 use std::collections::VecDeque;
 
@@ -21,12 +21,12 @@ use crate::store::Store;
 use crate::store::backend::Backend;
 use crate::store::compaction::Pin;
 
-/// What one turn may cost.
+/// Limits on the work done in one step.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct ApplyBudget {
-    /// Commands finished.
+    /// Maximum number of commands to finish.
     pub commands: usize,
-    /// Keys looked at in one command.
+    /// Maximum number of keys to visit in one command.
     pub keys: usize,
 }
 
@@ -36,12 +36,12 @@ impl Default for ApplyBudget {
     }
 }
 
-/// What the turns of one wake came to.
+/// The results of the apply steps in one wakeup of the driver.
 #[derive(Debug, Default)]
 pub struct ApplyReport {
-    /// Answers, by the ticket of their request.
+    /// Responses, each with the ticket of its request.
     pub answers: Vec<(Ticket, Applied)>,
-    /// Membership changes that were carried out, with what each means to Raft.
+    /// The applied membership changes, each with its effect on the Raft configuration.
     pub changes: Vec<(Index, Option<Change>)>,
 }
 
@@ -55,7 +55,7 @@ pub struct Applier<B> {
     own: detcd_core::ids::MemberId,
 }
 
-/// A command in the middle of its work.
+/// A partly applied command.
 struct Current {
     index: Index,
     term: Term,
@@ -66,15 +66,15 @@ struct Current {
     counts: Counts,
 }
 
-/// What is to be done with a command's outcome besides.
+/// Extra work to do when a command finishes.
 enum Counts {
-    /// It is counted.
+    /// Record the request's metrics.
     Request(Counted),
-    /// Raft is told, if it takes effect.
+    /// Report the change to Raft, if it takes effect.
     Change(Option<Change>),
 }
 
-/// What is known of a command, for those who count, before it is applied.
+/// Metrics data captured before a command is applied.
 struct Counted {
     op: Op,
     ranges: u64,
@@ -82,7 +82,7 @@ struct Counted {
 }
 
 impl<B: Backend> Applier<B> {
-    /// An applier that goes on where the store stands.
+    /// Creates an applier that resumes at the store's applied index.
     #[must_use]
     pub fn new(store: Store<B>) -> Self {
         let applied = store.applied().index;
@@ -96,25 +96,26 @@ impl<B: Backend> Applier<B> {
         }
     }
 
-    /// The newest entry that is applied.
+    /// The index of the last applied entry.
     #[must_use]
     pub const fn applied(&self) -> Index {
         self.applied
     }
 
-    /// Goes on where a store stands that a leader sent.
+    /// Resumes at the applied index of a newly installed snapshot.
     pub fn on_installed(&mut self) {
         assert!(self.is_idle(), "nothing is applied while a store is installed");
         self.applied = self.store.applied().index;
     }
 
-    /// Whether nothing waits.
+    /// Whether no entry is queued or in progress.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.waiting.is_empty() && self.current.is_none()
     }
 
-    /// Hands in committed entries. Those that the store already holds are passed over: a restart replays from the log's base.
+    /// Queues committed entries. Entries that the store already contains are skipped, because a restart replays from
+    /// the start of the Raft log.
     pub fn push(&mut self, entries: Vec<Entry>) {
         let after = self.waiting.back().map(|last| last.index).or_else(|| self.current.as_ref().map(|now| now.index));
         let after = after.unwrap_or(self.applied);
@@ -124,10 +125,10 @@ impl<B: Backend> Applier<B> {
         self.waiting.extend(entries.into_iter().filter(|entry| after < entry.index));
     }
 
-    /// Works for one turn. What it came to is added to `harvest`; watchers are woken once.
+    /// Runs one step and adds its results to `harvest`. Watchers are woken at most once.
     ///
     /// # Errors
-    /// The machine failed, or an entry cannot be carried out.
+    /// A fatal local error occurred, or an entry cannot be applied.
     pub fn work(&mut self, budget: ApplyBudget, harvest: &mut ApplyReport) -> Result<(), Fault> {
         let before = self.store.current();
         self.work_on(budget, harvest)?;
@@ -176,7 +177,7 @@ impl<B: Backend> Applier<B> {
         Ok(())
     }
 
-    /// Starts on an entry. `None`: it carries no command, and is done.
+    /// Starts applying an entry. Returns `None` if it has no command and is already done.
     fn begin(&mut self, entry: Entry) -> Result<Option<Current>, Fault> {
         let (index, term) = (entry.index, entry.term);
         let undecodable = Fault::entry(index, term);
@@ -210,7 +211,7 @@ impl<B: Backend> Applier<B> {
         Ok(Some(Current { index, term, ticket, application, indexing: None, counts }))
     }
 
-    /// Spends an entry that asks for nothing.
+    /// Advances the applied index past an entry that has no command.
     fn pass_over(&mut self, index: Index, term: Term) {
         self.store.absorb(Vec::new(), &[], index, term);
         self.applied = index;
@@ -223,7 +224,7 @@ impl<B: Backend> Applier<B> {
             Counts::Request(Counted { op, ranges, began }) => {
                 self.store.stats().on_applied(*op, *ranges, &outcome, began.elapsed());
             }
-            // A refused change is spent without effect, and Raft has to know that it is over.
+            // A rejected change has no effect, but Raft must learn that it is no longer pending.
             Counts::Change(change) => harvest.changes.push((current.index, change.filter(|_| outcome.reply.is_ok()))),
         }
         let pin = outcome.reply.as_ref().is_ok_and(Reply::names_rows).then_some(pin);
@@ -235,7 +236,7 @@ impl<B: Backend> Applier<B> {
     }
 }
 
-/// What a membership change means to Raft, which knows nothing of addresses.
+/// The Raft configuration change for a membership change. Raft does not track addresses, so an update has none.
 fn raft_change(change: &ConfChange) -> Option<Change> {
     match &change.kind {
         ConfChangeKind::AddVoter(_) | ConfChangeKind::Promote => Some(Change::AddVoter(change.node)),
@@ -245,10 +246,10 @@ fn raft_change(change: &ConfChange) -> Option<Change> {
     }
 }
 
-/// What known bugs do to requests and outcomes.
+/// Injected bugs that alter requests and outcomes.
 #[cfg(mutants)]
 impl<B: Backend> Applier<B> {
-    /// The same, which knows whose it is.
+    /// Sets the ID of the local member.
     pub(crate) fn of(self, own: detcd_core::ids::MemberId) -> Self {
         Self { own, ..self }
     }

@@ -1,7 +1,10 @@
-//! The committer: sealed batches into the backend, log snapshots into `.snap` files, old log files out of the way, a leader's store into its place. One job at a time, in order; when there is none, the next bit
-//! of a defragmentation.
+//! The committer: commits sealed batches, writes `.snap` files, purges old WAL segments and installs snapshots.
 //!
-//! It owns a thread in production because its jobs block. A batch that finds no disk space is retried, while purges and defragmentation, which free space, continue; any other failure ends the member.
+//! Jobs run one at a time, in order. When none is queued, the committer advances a defragmentation. In production it
+//! has its own thread, because its jobs block.
+//!
+//! A batch that fails for lack of disk space is retried, while purges and defragmentation continue to free space. Any
+//! other failure is fatal to the member.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,75 +27,72 @@ use crate::store::batch::{Applied, Batch};
 use crate::wal::{self, DiskSpace};
 use crate::workers::defragment::Defragmenter;
 
-/// How long a batch waits between two attempts on a full disk.
+/// Delay between commit attempts on a full disk.
 const NO_ROOM_PAUSE: Duration = Duration::from_millis(500);
 
 /// How long excess `.snap` files stay. etcd purges at this interval, and backup scripts may still be reading one.
 const SNAP_PURGE_DELAY: Duration = Duration::from_secs(30);
 
-/// What the driver asks for.
+/// A request from the driver.
 #[derive(Debug)]
 pub enum Job {
     /// Make a batch durable.
     Commit(Arc<Batch>),
-    /// Write a `.snap` file; the store is durable at its index or beyond.
+    /// Write a `.snap` file. The store must be durable at or beyond its index.
     Snapshot(Snapshot),
-    /// Remove log files that a durable mark released and `.snap` files, but for the newest ones.
+    /// Remove the WAL segments released by a durable snapshot record, and old `.snap` files, keeping the newest of
+    /// each.
     Purge {
-        /// The mark.
+        /// The index of the snapshot record.
         mark: Index,
     },
-    /// Go on with the store that a leader sent; the log's record of it is durable.
+    /// Switch to the store received from the leader. Its snapshot record must be durable in the WAL.
     Install(LogPosition),
 }
 
-/// What came of it.
+/// A report from the committer to the driver.
 #[derive(Debug)]
 pub enum Completion {
     /// The batch is durable.
     Committed {
-        /// The log position it brought the store to.
+        /// The store's durable log position after the batch.
         applied: Applied,
-        /// The store's size now.
+        /// The store's new size.
         size: Size,
     },
-    /// The disk space left for the store has changed. `Exhausted` means that a batch waits and is retried.
+    /// The disk space left for the store has changed. `Exhausted` means that a batch is waiting to be retried.
     Space(DiskSpace),
-    /// A defragmentation has begun, and may use the store's reserve, or has ended.
+    /// A defragmentation has started and may use the store's reserve (`true`), or has ended (`false`).
     ReserveLent(bool),
-    /// The store lies in another file now.
+    /// The store has switched to its defragmented file.
     Defragmented {
-        /// Its size now.
+        /// The store's new size.
         size: Size,
     },
-    /// The disk has no room for the `.snap` file of this index; another one is made later.
+    /// There was no disk space for the `.snap` file at this index. A later snapshot replaces it.
     NoRoomToSnapshot {
-        /// Its index.
         index: Index,
     },
-    /// The `.snap` file of this index is durable.
+    /// The `.snap` file at this index is durable.
     Snapshotted {
-        /// Its index.
         index: Index,
     },
-    /// The store is the one that a leader sent.
+    /// The store received from the leader is installed.
     Installed,
-    /// The machine failed. Nothing follows.
+    /// A fatal local error occurred. This is the last report.
     Failed(Fault),
 }
 
-/// Where log files and `.snap` files are.
+/// The locations and retention limits of WAL segments and `.snap` files.
 #[derive(Clone, Debug)]
 pub struct Places {
-    /// The member's directories.
     pub paths: MemberPaths,
-    /// How many released log files stay.
+    /// Number of WAL segments to retain when purging.
     pub wals_max: usize,
-    /// How many `.snap` files stay.
+    /// Number of `.snap` files to retain.
     pub snaps_max: usize,
 }
 
-/// The task that commits.
 pub struct Committer<B, D: Disk> {
     store: Store<B>,
     disk: D,
@@ -101,9 +101,9 @@ pub struct Committer<B, D: Disk> {
     done: mpsc::Sender<Completion>,
     defragmenter: Defragmenter<B>,
     stats: Arc<CommitStats>,
-    /// Files of the log and `.snap` files are removed that nobody needs from this mark on.
+    /// The snapshot index of a pending purge. WAL segments and `.snap` files not needed from there on are removed.
     purging: Option<Index>,
-    /// The file of the log that was removed last, and when the next piece of its room is given back.
+    /// The most recently purged WAL segment, and when to free the next chunk of its space.
     leaving: Option<(Instant, Shrinking<D::File>)>,
     /// When to purge `.snap` files.
     snap_purge_at: Option<Instant>,
@@ -113,20 +113,20 @@ pub struct Committer<B, D: Disk> {
 /// The committer's view of disk space.
 #[derive(Default)]
 struct StoreSpace {
-    /// What was last reported to the driver.
+    /// The state last reported to the driver.
     reported: DiskSpace,
-    /// The batch that found no space.
+    /// The batch that could not be committed for lack of space.
     stalled: Option<Arc<Batch>>,
     /// When to retry, while space is short.
     retry_at: Option<Instant>,
     /// While a defragmentation runs, whether it uses the reserve.
     is_lent: Option<bool>,
-    /// Whether the last .snap file found no space. Only the first failure in a row is logged.
+    /// Whether the last .snap write failed for lack of space. Only the first failure in a row is logged.
     has_snap_failed: bool,
 }
 
 impl<B: Backend, D: Disk> Committer<B, D> {
-    /// A committer fed by `jobs` that reports to `done`.
+    /// Creates a committer that reads from `jobs` and reports to `completions`.
     #[must_use]
     pub fn new(
         store: Store<B>,
@@ -152,13 +152,12 @@ impl<B: Backend, D: Disk> Committer<B, D> {
         }
     }
 
-    /// What is counted.
     #[must_use]
     pub const fn stats(&self) -> &Arc<CommitStats> {
         &self.stats
     }
 
-    /// Works until its feeder is gone or a job fails.
+    /// Runs until the job channel is closed or a job fails.
     pub async fn run(mut self) {
         loop {
             if let Err(fault) = self.check_space().await {
@@ -192,7 +191,8 @@ impl<B: Backend, D: Disk> Committer<B, D> {
         }
     }
 
-    /// Refills the store's reserve and reports changes of the space left. A closed queue ends `run` at its next step.
+    /// Refills the store's reserve and reports changes in the available space. Send errors are ignored: a closed
+    /// channel ends `run` at its next step.
     async fn check_space(&mut self) -> Result<(), Fault> {
         if !self.defragmenter.needs_space() && self.space.is_lent.take().is_some() {
             let _ = self.done.send(Completion::ReserveLent(false)).await;
@@ -207,7 +207,7 @@ impl<B: Backend, D: Disk> Committer<B, D> {
         if space == DiskSpace::Enough {
             self.space.retry_at = None;
         } else {
-            // A purged segment is released at once.
+            // Free the rest of a purged segment immediately.
             self.leaving = None;
             self.space.retry_at.get_or_insert_with(|| Instant::now() + NO_ROOM_PAUSE);
         }
@@ -272,7 +272,7 @@ impl<B: Backend, D: Disk> Committer<B, D> {
     async fn purge(&mut self) -> Result<Option<Completion>, Fault> {
         let Some(mark) = self.purging else { return Ok(None) };
         if let Some(file) = wal::purge_one(&self.disk, &self.places.paths.wal_dir, self.places.wals_max, mark).await? {
-            // An earlier one goes at once: the log must not grow faster than it leaves.
+            // This frees the rest of the previous segment at once: the WAL must not grow faster than it is freed.
             self.leaving = or_at_once(Shrinking::begin_of_log(file).await).map(|file| (Instant::now(), file));
         } else {
             self.purging = None;
@@ -287,13 +287,13 @@ impl<B: Backend, D: Disk> Committer<B, D> {
         Ok(None)
     }
 
-    /// Gives back a piece of a removed file.
+    /// Frees one chunk of a purged segment.
     async fn shrink(&mut self) {
         let Some((_, mut file)) = self.leaving.take() else { return };
         self.leaving = or_at_once(file.advance().await).map(|rest| (Instant::now() + rest, file));
     }
 
-    /// `None`: the disk is full, and the batch is kept for a retry.
+    /// Returns `None` if the disk is full. The batch is then kept for a retry.
     async fn commit(&mut self, batch: Arc<Batch>) -> Result<Option<Completion>, Fault> {
         #[cfg(mutants)]
         if let Some(done) = self.commit_in_parts(&batch).await? {
@@ -311,7 +311,7 @@ impl<B: Backend, D: Disk> Committer<B, D> {
     }
 }
 
-/// Where giving back room bit by bit fails, it comes back when the file is closed.
+/// Logs a failure to shrink a file incrementally. Its space is then freed when the file is closed.
 fn or_at_once<T>(shrunk: std::io::Result<Option<T>>) -> Option<T> {
     shrunk
         .inspect_err(|error| tracing::warn!(%error, "cannot give back the room of a log file bit by bit"))
@@ -321,7 +321,7 @@ fn or_at_once<T>(shrunk: std::io::Result<Option<T>>) -> Option<T> {
 
 #[cfg(mutants)]
 impl<B: Backend, D: Disk> Committer<B, D> {
-    /// Commits a part of a batch ahead of the rest, or nothing but that part, if such a bug is planted.
+    /// Injected bugs: commits part of a batch before the rest, or only that part.
     async fn commit_in_parts(&self, batch: &Batch) -> Result<Option<Completion>, Fault> {
         let Some(first) = first_part(self.store.backend(), batch)? else { return Ok(None) };
         self.store.backend().commit(&first).await?;
@@ -333,7 +333,7 @@ impl<B: Backend, D: Disk> Committer<B, D> {
     }
 }
 
-/// What a committer with such a bug makes durable on its own, ahead of the rest of a batch.
+/// The part of `batch` that the active injected bug commits on its own, before the rest.
 #[cfg(mutants)]
 fn first_part<B: Backend>(backend: &B, batch: &Batch) -> Result<Option<Batch>, Fault> {
     use crate::mutants::mutated;

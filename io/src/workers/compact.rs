@@ -1,7 +1,8 @@
-//! The compactor: removes the rows that a compaction has left behind, without getting into anybody's way.
+//! The compactor: removes compacted rows in the background, without blocking the applier or clients.
 //!
-//! One sweep at a time, in steps: of keys that are looked at, with others' turns between, and of rows that are removed, with a pause after each. Neither the applier nor a client waits for it. On its way it takes the hash
-//! that etcd's compactions take, which members compare. A crash in between loses nothing: the decision is in the store, and the next start sweeps again.
+//! One sweep runs at a time. It yields between batches of visited keys and pauses after each batch of removed rows. It
+//! also computes etcd's compaction hash, which members compare. A crash during a sweep loses nothing: the scheduled
+//! compaction is in the store, and the sweep restarts at the next startup.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -21,24 +22,23 @@ use crate::store::compaction::{Due, READERS_PATIENCE, READERS_PAUSE};
 use crate::store::hash::{HashKeys, Hashed, KeysHash};
 use crate::turn;
 
-/// Keys looked at, or rows found, per step: the index is locked that long, and for one key to its end.
+/// Keys visited or rows found per step. The index is locked for one step, which always finishes its current key.
 const WORK_PER_STEP: usize = 500;
-/// So many steps' worth of rows are taken out of the index at once and put in order. The rows of a key that is written often lie all over the store, and each step would change as many
-/// pages as it has rows, over and over.
+/// Number of batches of rows that are taken from the index together and sorted. The rows of a frequently written key
+/// are scattered over the store, so unsorted batches would repeatedly rewrite one page per row.
 const STEPS_AT_ONCE: usize = 256;
-/// But no more rows than these, however many a step has; the history of the last key comes on top.
+/// Upper bound on the rows sorted together, regardless of the batch size. The history of the last key may exceed it.
 const ROWS_AT_ONCE_MAX: usize = 256_000;
 
-/// How fast a sweep goes.
+/// Throttling of a sweep.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct CompactionPace {
     /// Rows hashed or removed between two pauses (`--compaction-batch-limit`).
     pub rows: usize,
-    /// The pause (`--compaction-sleep-interval`).
+    /// The pause between batches (`--compaction-sleep-interval`).
     pub pause: Duration,
 }
 
-/// The task that sweeps.
 pub struct Compactor<B> {
     store: Store<B>,
     driver: DriverHandle,
@@ -46,11 +46,11 @@ pub struct Compactor<B> {
     faults: mpsc::Sender<Fault>,
 }
 
-/// Why a sweep did not come to its end.
+/// The reason a sweep was interrupted.
 enum Ended {
     /// The member is stopping.
     Stopped,
-    /// The machine failed.
+    /// A fatal local error occurred.
     Faulted(Fault),
 }
 
@@ -67,21 +67,21 @@ impl From<Fault> for Ended {
 }
 
 impl<B: Backend> Compactor<B> {
-    /// A compactor over `store`, whose driver is asked to make its work durable. A failure of the machine goes to `faults`.
+    /// Creates a compactor that makes its changes durable through `driver` and sends fatal errors to `faults`.
     #[must_use]
     pub fn new(store: Store<B>, driver: DriverHandle, pace: CompactionPace, faults: mpsc::Sender<Fault>) -> Self {
         assert!(0 < pace.rows, "a step without budget would never end");
         Self { store, driver, pace, faults }
     }
 
-    /// Works until the driver is gone, or the machine fails.
+    /// Runs until the driver stops or a fatal error occurs.
     pub async fn run(self) {
         loop {
             match self.store.unless_replaced(self.sweep_all()).await {
-                // The store that a leader sent has sweeps of its own.
+                // A snapshot replaced the store. Start over with the new store's pending sweeps.
                 None => {}
                 Some(Ended::Stopped) => return,
-                // If the queue is full, another fault is already on its way.
+                // If the channel is full, another fault is already queued.
                 Some(Ended::Faulted(fault)) => return drop(self.faults.try_send(fault)),
             }
         }
@@ -119,7 +119,7 @@ impl<B: Backend> Compactor<B> {
         while !is_done {
             let mut dead = Vec::new();
             (from, is_done) = self.gather(revision, from, &mut dead, &mut in_index).await;
-            // In the order in which they lie in the store: what is next to each other goes together.
+            // Sort into storage order, so that adjacent rows are removed together.
             dead.sort_unstable();
             rows += dead.len();
             for part in dead.chunks(if mutated!(SweepUnbounded) { usize::MAX } else { self.pace.rows }) {
@@ -149,7 +149,8 @@ impl<B: Backend> Compactor<B> {
         Ok(())
     }
 
-    /// Takes dead rows out of the index, from the key `from` on, until there are enough of them for a while. Says where to go on, and whether that is all.
+    /// Takes dead rows out of the index, starting at key `from`, until enough are collected for one sort. Returns the
+    /// key to resume at and whether the sweep is complete.
     async fn gather(
         &self,
         revision: i64,
@@ -160,7 +161,7 @@ impl<B: Backend> Compactor<B> {
         let floor = if mutated!(SweepOneTooFar) { revision + 1 } else { revision };
         let most = self.pace.rows.saturating_mul(STEPS_AT_ONCE).min(ROWS_AT_ONCE_MAX);
         loop {
-            // Who asks for small steps gets them.
+            // Honor a batch limit that is smaller than the default step.
             let work = WORK_PER_STEP.min(self.pace.rows);
             let visit = Instant::now();
             let (more, resume) = self.store.sweep(floor, from.as_deref(), work);

@@ -1,8 +1,8 @@
-//! Defragmentation: the store is copied into a fresh file that takes its place, while reads and writes go on.
+//! Online defragmentation: copies the store into a fresh file that then replaces it, while reads and writes continue.
 //!
-//! It belongs to the committer, because only between two commits can a copy take the store's place. Chunks are copied when no job waits, each made durable, so that little
-//! of the copy is ever in the system's memory for a sync of the log to wait for; after each chunk the disk rests, the longer if anything was committed a moment ago. A copy that fails
-//! is removed, and the store is as it was.
+//! It runs in the committer, because the copy can replace the store only between two commits. Chunks are copied while
+//! no job is queued. Each is synced, so a WAL fsync never waits behind many dirty pages of the copy. A pause follows
+//! each chunk, and is longer after a recent commit. A failed copy is removed and leaves the store unchanged.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -17,24 +17,24 @@ use crate::store::backend::{Backend, Release, Size};
 use crate::store::batch::Batch;
 use crate::store::online_copy::{Chunk, CopyPause, CopyProgress, Failed, OnlineCopy};
 
-/// How long until it is looked again whether a replaced store is still read.
+/// How often to check whether a replaced store still has readers.
 const UNREAD_PAUSE: Duration = Duration::from_millis(100);
 
-/// What came of a defragmentation: nothing to say, or why it failed.
+/// The result of a defragmentation, with the cause on failure.
 pub type Answer = Result<(), String>;
 
-/// A request to defragment. It is answered when the store's file is the new one.
+/// A defragmentation request. The response is sent once the store has switched to the new file.
 pub type Request = oneshot::Sender<Answer>;
 
-/// Defragments when it is asked to. Requests that come meanwhile are carried out together, afterwards.
+/// Defragments the store on request. Requests that arrive during a run are served together by the next run.
 pub struct Defragmenter<B> {
     asks: mpsc::Receiver<Request>,
-    /// What is copied between two looks at the committer's jobs.
+    /// How much is copied before the committer checks for jobs again.
     chunk: Chunk,
     under_way: Option<UnderWay<B>>,
-    /// Somebody asked, and the copy has not begun.
+    /// Requests whose copy has not started yet.
     waiting: Vec<Request>,
-    /// When the next bit of the store that was replaced is to be given back.
+    /// When to free the next chunk of the replaced store.
     release_due: Option<Instant>,
 }
 
@@ -43,25 +43,24 @@ struct UnderWay<B> {
     asks: Vec<Request>,
     /// When the next chunk is due.
     due: Instant,
-    /// The last commit since it began.
+    /// Time of the last commit during this run.
     committed: Option<Instant>,
-    /// When the first chunk was due.
     began: Instant,
 }
 
 impl<B: Backend> Defragmenter<B> {
-    /// One that is asked through `asks`, and copies a `chunk` at a time.
+    /// Creates a defragmenter that reads from `requests` and copies within `chunk_limits` per step.
     #[must_use]
     pub const fn new(asks: mpsc::Receiver<Request>, chunk: Chunk) -> Self {
         Self { asks, chunk, under_way: None, waiting: Vec::new(), release_due: None }
     }
 
-    /// Whether a copy is under way or is the next thing to do.
+    /// Whether a copy is running or about to start.
     pub(super) const fn needs_space(&self) -> bool {
         self.under_way.is_some() || !self.waiting.is_empty()
     }
 
-    /// Waits until there is something to do. May be given up at any time.
+    /// Waits until there is work to do. Cancel safe.
     pub async fn due(&mut self) {
         if let Some(due) = self.release_due.or_else(|| self.under_way.as_ref().map(|under_way| under_way.due)) {
             return tokio::time::sleep_until(due).await;
@@ -69,16 +68,16 @@ impl<B: Backend> Defragmenter<B> {
         if self.waiting.is_empty() {
             match self.asks.recv().await {
                 Some(ask) => self.waiting.push(ask),
-                // Nobody can ask any more.
+                // All request senders are gone.
                 None => std::future::pending().await,
             }
         }
     }
 
-    /// Does the next bit. Answers the store's size if its file is another one now.
+    /// Performs the next step. Returns the store's new size if it has switched to the new file.
     ///
     /// # Errors
-    /// The store failed, and not only the copy.
+    /// The store itself failed. A failure of the copy is only reported to the requesters.
     pub async fn advance(&mut self, store: &B, stats: &CommitStats) -> Result<Option<Size>, Fault> {
         if self.release_due.is_some() {
             self.release(store).await;
@@ -128,7 +127,7 @@ impl<B: Backend> Defragmenter<B> {
         }
     }
 
-    /// Gives back a bit of the store that was replaced.
+    /// Frees one chunk of the replaced store.
     async fn release(&mut self, store: &B) {
         let began = Instant::now();
         let rest = match store.release().await {
@@ -155,7 +154,8 @@ impl<B: Backend> Defragmenter<B> {
         Ok(())
     }
 
-    /// The store is replaced by another one: a copy under way begins again, once the room of this one is given back.
+    /// Called when a snapshot replaces the store. A running copy is discarded, and restarts once the old store's space
+    /// is freed.
     pub async fn on_replaced(&mut self, store: &B) {
         if let Some(UnderWay { copying, asks, .. }) = self.under_way.take() {
             store.discard(copying.into_copy()).await;
@@ -164,10 +164,10 @@ impl<B: Backend> Defragmenter<B> {
         self.release_due = Some(Instant::now());
     }
 
-    /// Keeps a copy equal to what the store has just committed.
+    /// Applies a batch that the store has just committed to the running copy.
     ///
     /// # Errors
-    /// The store failed, and not only the copy.
+    /// The store itself failed. A failure of the copy is only reported to the requesters.
     pub async fn on_committed(&mut self, store: &B, batch: &Batch) -> Result<(), Fault> {
         if mutated!(CopyMissesBatches) {
             return Ok(());

@@ -1,8 +1,11 @@
-//! Stores that leaders send: checked, and made into a store of ours beside the present one.
+//! Validates snapshots received from a leader and stages each as a new store next to the current one.
 //!
-//! A received file, or a stream of rows, becomes `member/lmdb.received-<index>-<term>`, whole, durable and loaded, before Raft hears of the snapshot. When the log's record of the snapshot is durable, the committer
-//! renames the file into the store, and the member goes on with it (`store::install`). Until the record is durable the file is an orphan that the next start throws away; from then on it is
-//! the store, whatever crashes in between (`boot::received`).
+//! A received file or row stream becomes `member/lmdb.received-<index>-<term>`, which is complete, durable and loaded
+//! before Raft sees the snapshot. Once the snapshot record is durable in the WAL, the committer renames the file into
+//! place and the member switches to it (`store::install`).
+//!
+//! Until the record is durable, the file is an orphan that the next startup deletes. From then on it is the store, even
+//! after a crash (`boot::received`).
 
 mod rows;
 
@@ -26,18 +29,18 @@ use crate::store::Store;
 use crate::store::backend::Backend;
 use crate::wal;
 
-/// What the driver asks for.
+/// A request from the driver.
 #[derive(Debug)]
 pub enum Job {
-    /// Make a store of this.
+    /// Build a store from a received snapshot.
     Stage(ReceivedSnapshot),
-    /// Remove a file that was received and is not wanted.
+    /// Remove a received file that is not needed.
     Drop(PathBuf),
-    /// Remove the store that was made of a file, which is not wanted after all.
+    /// Remove a staged store that is no longer needed.
     Forget(LogPosition),
 }
 
-/// The task that makes stores of what was received, one at a time. Its calls block.
+/// The task that stages received snapshots, one at a time. Its calls block.
 pub struct Installer<B: Backend, D: Disk> {
     store: Store<B>,
     disk: D,
@@ -48,7 +51,7 @@ pub struct Installer<B: Backend, D: Disk> {
 }
 
 impl<B: Backend, D: Disk> Installer<B, D> {
-    /// An installer beside `store`. Rows on their way into the new store are charged to the peers' share of `memory`.
+    /// Creates an installer for `store`. Rows buffered for the new store are charged to the peers' share of `memory`.
     pub fn new(
         store: Store<B>,
         disk: D,
@@ -59,7 +62,7 @@ impl<B: Backend, D: Disk> Installer<B, D> {
         Self { store, disk, places, jobs, staged, memory }
     }
 
-    /// Works until nobody sends jobs any more.
+    /// Runs until the job channel is closed.
     pub async fn run(mut self) {
         while let Some(job) = self.jobs.recv().await {
             match job {
@@ -80,12 +83,12 @@ impl<B: Backend, D: Disk> Installer<B, D> {
         };
         match self.stage(&mut received).await {
             Ok(()) => {
-                // Nobody takes it only if the driver is gone.
+                // This fails only if the driver has stopped.
                 let _ = self.staged.send(SnapshotEvent::Staged(StagedStore { received })).await;
                 self.remove_large(file.as_deref()).await;
             }
             Err(fault) => {
-                // Before the answer: the next attempt needs the room.
+                // Free the space before responding, because the next attempt needs it.
                 self.remove_large(file.as_deref()).await;
                 tracing::error!(%fault, from = %received.from, "a snapshot cannot be taken over");
                 let _ = received.answer.send(Err(SnapshotRefused::Refused(fault.to_string())));
@@ -93,7 +96,7 @@ impl<B: Backend, D: Disk> Installer<B, D> {
         }
     }
 
-    /// Removes a file as large as a store, if there is one, bit by bit, so that nobody's sync waits for all of it.
+    /// Removes a store-sized file, if any. It is shrunk in steps first, so that other fsyncs are not stalled.
     async fn remove_large(&self, file: Option<&Path>) {
         let Some(path) = file else { return };
         let emptied = async { shrink(self.disk.open(path, Access::Write).await?).await };
@@ -103,7 +106,7 @@ impl<B: Backend, D: Disk> Installer<B, D> {
         self.remove(path).await;
     }
 
-    /// Best effort: the next start removes what stays.
+    /// Best effort: the next startup removes any leftovers.
     async fn remove(&self, path: &Path) {
         if let Err(error) = self.disk.remove_file(path).await {
             tracing::warn!(%error, path = %path.display(), "cannot remove a received store");
@@ -129,7 +132,7 @@ impl<B: Backend, D: Disk> Installer<B, D> {
         }
     }
 
-    /// Makes `copy` the store that was received, and the `.snap` file that goes with it.
+    /// Loads the received snapshot into `copy` and writes its `.snap` file.
     async fn fill(&self, copy: &B, received: &mut ReceivedSnapshot) -> Result<Store<B>, Fault> {
         let Snapshot { mark, configuration } = &received.snapshot;
         let (rules, charge) = (*self.store.lease_rules(), self.memory.open(Consumer::Peers));
@@ -139,7 +142,8 @@ impl<B: Backend, D: Disk> Installer<B, D> {
                 rows::receive((parts, &self.staged), copy, rules, &received.snapshot, charge).await?
             }
         };
-        // Before the log's record of it, as in etcd: a record without its file would be worse than a file without a record.
+        // As in etcd, write the file before the WAL record: a record without its file is worse than a file without a
+        // record.
         let conf_state = wal::entry::conf_state(configuration);
         let data = snap::membership::json(&loaded.membership()).into();
         snap::save(&self.disk, &self.places.snap(), &snap::Snapshot { mark: *mark, conf_state, data }).await?;

@@ -1,10 +1,12 @@
-//! The lessor's task: asks the lessor what is due, and takes it to the driver.
+//! The lessor task: polls the lessor for due actions and submits them to the driver.
 //!
-//! It decides nothing; the clockwork is [`detcd_core::lease::Lessor`]. It never waits for an answer, since a tick that comes late counts as a gap: what it
-//! asked for it looks after on later ticks. Invariant: a checkpoint is in the driver's queue before anybody can see that it is under way, so
-//! that whatever clears it comes behind it in the log.
+//! All decisions are made by [`detcd_core::lease::Lessor`]. The task never waits for a response, because a late tick
+//! counts as a gap. It polls outstanding requests on later ticks instead.
 //!
-//! Beside the task stands [`remember`]: what a leader does for its leases before it ends.
+//! Invariant: a checkpoint is in the driver's queue before it is observable as in flight, so any entry that clears it
+//! follows it in the Raft log.
+//!
+//! [`remember`] checkpoints the remaining TTLs before a leader shuts down.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -27,26 +29,26 @@ use crate::mutants::mutated;
 use crate::store::Store;
 use crate::store::backend::Backend;
 
-/// The task of one member's leases.
+/// Drives the lessor of one member.
 pub struct LessorTask<B> {
     store: Store<B>,
     driver: DriverHandle,
-    /// How long an answer may take.
+    /// How long to wait for a response.
     patience: Duration,
     proof: Option<Proof>,
     asked: Vec<Asked>,
 }
 
-/// A question whether this member leads.
+/// A ReadIndex request in flight that confirms this member's leadership.
 struct Proof {
     term: Term,
-    /// When it was asked, by the lessor's time.
+    /// When the request was sent, on the lessor's clock.
     at: u64,
     until: Instant,
     answer: oneshot::Receiver<Result<ReadTimes, ProposeError>>,
 }
 
-/// A proposal under way.
+/// A proposal in flight.
 struct Asked {
     term: Term,
     what: What,
@@ -60,13 +62,13 @@ enum What {
 }
 
 impl<B: Backend> LessorTask<B> {
-    /// The task for `store`; an answer may take as long as a client's request.
+    /// Creates the task for `store`. `timeout` is the timeout of a client request.
     #[must_use]
     pub const fn new(store: Store<B>, driver: DriverHandle, patience: Duration) -> Self {
         Self { store, driver, patience, proof: None, asked: Vec::new() }
     }
 
-    /// Runs until the driver is gone.
+    /// Runs until the driver stops.
     pub async fn run(mut self) {
         let tick = self.store.lease_rules().tick;
         while !self.driver.is_closed() {
@@ -78,7 +80,7 @@ impl<B: Backend> LessorTask<B> {
         }
     }
 
-    /// Waits for something to keep: a member that nobody asks for anything is not to be woken ten times a second.
+    /// Sleeps until there is work to do, so that an idle member is not woken ten times a second.
     async fn rest(&self) {
         let is_idle = self.proof.is_none() && self.asked.is_empty();
         if is_idle && self.store.with_lessor(|lessor, _| lessor.is_at_rest()) {
@@ -95,7 +97,8 @@ impl<B: Backend> LessorTask<B> {
         let Some(proof) = &mut self.proof else { return };
         match proof.answer.try_recv() {
             Ok(Ok(_)) => {
-                // Answered by the leader of a term; that this member still leads in it says that it was the one.
+                // The leader of some term responded. If this member still leads in the request's term, it was that
+                // leader.
                 if self.driver.gauges().leading() == Some(proof.term) {
                     self.store.on_leadership_proved(proof.term, proof.at);
                 }
@@ -119,9 +122,9 @@ impl<B: Backend> LessorTask<B> {
                     Ok(_) if matches!(asked.what, What::Revoke(_)) => {
                         store.lease_counts().expired.fetch_add(1, Ordering::Relaxed);
                     }
-                    // Gone by another's hand.
+                    // The lease was already revoked by another request.
                     Ok(_) | Err(Rejected::LeaseNotFound) => {}
-                    // An alarm forbids it for now.
+                    // An active alarm blocks the request for now.
                     Err(_) => asked.fail(store, Failure::Rejected),
                 }
                 false
@@ -145,7 +148,7 @@ impl<B: Backend> LessorTask<B> {
 
     fn tick(&mut self) {
         let store = self.store.clone();
-        // Looked at first: whoever has the lessor does not wait for the store.
+        // Read this first: the store must not be locked while holding the lessor's lock.
         let by = store.auth().as_root();
         store.with_lessor(|lessor, now| {
             let leading = self.driver.gauges().leading();
@@ -166,7 +169,7 @@ impl<B: Backend> LessorTask<B> {
         });
     }
 
-    /// Asks for a proof of leadership, unless that is under way.
+    /// Sends a ReadIndex request to confirm leadership, unless one is in flight.
     fn prove(&mut self, term: Term, at: u64) {
         if self.proof.is_some() {
             return;
@@ -177,7 +180,7 @@ impl<B: Backend> LessorTask<B> {
         }
     }
 
-    /// Proposes for this term alone: a member that was voted out in the meantime changes nothing.
+    /// Proposes an entry that is valid only in `term`, so that a deposed leader changes nothing.
     fn ask(&mut self, lessor: &mut Lessor, now: u64, term: Term, what: What, encode: impl FnOnce(Ticket) -> Bytes) {
         let ticket = self.driver.ticket();
         let (answer, answered) = oneshot::channel();
@@ -216,8 +219,13 @@ fn encode(ticket: Ticket, checkpoints: &[LeaseCheckpoint]) -> Bytes {
     entry::encode(ticket, AuthInfo::default(), Field::LeaseCheckpoint, &message)
 }
 
-/// Has the log remember what each lease has left, if this member leads: before it ends in order, or makes room for another one. Within `patience` and a bounded number of entries; who
-/// is left out has all of its time again. To be carried out to its end: a lease whose checkpoint nobody looks after would not be renewed.
+/// Checkpoints the remaining TTL of every lease in the Raft log, if this member is the leader. Called before a graceful
+/// shutdown or a leadership transfer.
+///
+/// The work is bounded by `timeout` and by a maximum number of entries. Leases that are left out get their full TTL
+/// again.
+///
+/// Not cancel safe: a lease whose checkpoint is abandoned in flight could not be renewed.
 pub async fn remember<B: Backend>(store: Store<B>, driver: DriverHandle, patience: Duration) {
     let until = Instant::now() + patience;
     let mut after = None;
@@ -283,8 +291,11 @@ mod tests {
 
     const TERM: Term = Term(3);
 
-    /// A leader that was voted out revokes nothing in a later term, which may have renewed the lease (etcd issue 15247). The simulator cannot see
-    /// this: there nothing comes between what the lessor asks for and the driver that takes it.
+    /// Read times for a ReadIndex request that was confirmed just now.
+    ///
+    /// The test below checks that a deposed leader revokes nothing in a later term, in which the lease may have been
+    /// renewed (etcd issue 15247). The simulator cannot catch this, because there the driver receives the requests of
+    /// the lessor immediately.
     fn just_now() -> ReadTimes {
         ReadTimes { taken: Instant::now(), confirmed: Instant::now() }
     }
@@ -325,7 +336,7 @@ mod tests {
         asked.expect("it asks for nothing").expect("it is there")
     }
 
-    /// A member that follows, or has no leases, is woken by nothing but what it waits for.
+    /// On a follower, or without leases, the task sleeps until an election or a grant wakes it.
     #[tokio::test(start_paused = true)]
     async fn a_keeper_at_rest_takes_up_what_comes() {
         let rules = LeaseSettings::new(Duration::from_millis(100), 10);

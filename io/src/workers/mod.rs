@@ -1,4 +1,4 @@
-//! What runs beside the driver, one task each: apply, commits, compaction, defragmentation, leases, and stores on their way between members.
+//! Workers that run alongside the driver: apply, commit, compaction, defragmentation, leases and snapshot transfer.
 
 pub mod apply;
 pub mod commit;

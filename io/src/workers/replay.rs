@@ -1,4 +1,4 @@
-//! Committed entries applied to a store without a member around it, for a restore to a point in time.
+//! Applies committed entries to a store offline, for point-in-time restore.
 
 use detcd_core::raft::Entry;
 
@@ -7,13 +7,14 @@ use crate::fault::Fault;
 use crate::store::Store;
 use crate::store::backend::{Backend, Committed};
 
-/// Changes, and bytes of rows, at which a transaction ends.
+/// The number of operations and of row bytes at which a transaction is committed.
 const BATCH_MAX: (usize, usize) = (10_000, 8 << 20);
 
-/// Applies entries until the store has reached `revision`, or none is left. They must follow its own without a gap.
+/// Applies `entries` until the store reaches `revision` or none is left. They must follow the store's applied index
+/// without a gap.
 ///
 /// # Errors
-/// The machine failed, or an entry cannot be carried out.
+/// A fatal local error occurred, or an entry cannot be applied.
 pub async fn replay<B: Backend>(store: &Store<B>, entries: Vec<Entry>, revision: i64) -> Result<(), Fault> {
     let mut applier = Applier::new(store.clone());
     applier.push(entries);

@@ -1,4 +1,6 @@
-//! Copies of the store for members that need entries which are gone: flushed and frozen before Raft hears where they stand.
+//! Prepares snapshots for members that need compacted entries.
+//!
+//! The store is flushed and frozen before Raft learns the snapshot's position.
 
 use detcd_core::ids::MemberId;
 use tokio::sync::mpsc;
@@ -7,7 +9,7 @@ use crate::copier::{CopierHandle, Format, StoreCopy};
 use crate::handle::DriverHandle;
 use crate::snapshots::{OutgoingSnapshot, SnapshotEvent};
 
-/// The task that has copies made, one at a time.
+/// The task that requests snapshots from the copier, one at a time.
 #[derive(Debug)]
 pub struct SnapshotSender {
     driver: DriverHandle,
@@ -17,7 +19,7 @@ pub struct SnapshotSender {
 }
 
 impl SnapshotSender {
-    /// A snapshot sender for the driver that holds the other ends.
+    /// Creates a snapshot sender. The driver holds the other ends of the channels.
     #[must_use]
     pub const fn new(
         driver: DriverHandle,
@@ -28,7 +30,7 @@ impl SnapshotSender {
         Self { driver, copies, wanted, made }
     }
 
-    /// Works until the driver is gone.
+    /// Runs until the driver stops.
     pub async fn run(mut self) {
         while let Some((to, format)) = self.wanted.recv().await {
             let copied = self.make(to, format).await;
@@ -39,7 +41,7 @@ impl SnapshotSender {
     }
 
     async fn make(&self, to: MemberId, format: Format) -> Option<StoreCopy> {
-        // What the copy holds may be no older than what the log still has.
+        // Flush first: the snapshot must not be older than the start of the Raft log.
         if let Err(why) = self.driver.flush().await {
             tracing::warn!(%to, ?why, "no snapshot for a member that needs one");
             return None;

@@ -1,4 +1,7 @@
-//! The log on the machine's own disk. Whatever is cut, it opens, says what some prefix of its records says – with all that was synced before – and takes the next entry.
+//! Crash tests of the WAL on a real file system.
+//!
+//! After any crash, the WAL must open, yield a prefix of its records that includes everything synced, and accept the
+//! next entry.
 
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
@@ -23,19 +26,19 @@ enum Record {
     Mark(LogPosition),
 }
 
-/// What records say, the plain way.
+/// Reference model of the state that a sequence of records yields.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 struct Said {
     entries: Vec<Entry>,
     state: HardState,
-    /// The newest that may be started from.
+    /// The newest snapshot position from which replay can start.
     mark: LogPosition,
 }
 
 struct Life {
     calls: Vec<Call>,
     records: Vec<Record>,
-    /// In place of what was acknowledged, how many records that is.
+    /// The number of durable records, indexed by acknowledgement number.
     synced: Vec<usize>,
 }
 
@@ -61,7 +64,7 @@ impl Said {
         }
     }
 
-    /// What a start finds: a mark, and what lies behind it.
+    /// The state that recovery should find: the snapshot position and the entries after it.
     fn found(&self) -> Self {
         let behind = self.entries.iter().filter(|entry| self.mark.index < entry.index);
         Self { entries: behind.cloned().collect(), ..self.clone() }
@@ -106,7 +109,7 @@ impl Living {
         self.synced.push(self.records.len());
     }
 
-    /// Entries, at times over others that were never committed, and a state.
+    /// Appends entries, sometimes overwriting uncommitted ones, and a hard state.
     fn append(&mut self) {
         let Said { state: HardState { term: Term(term), commit, .. }, .. } = self.said;
         let is_new_term = self.entropy.draw(0, 7) == 0;
@@ -121,7 +124,7 @@ impl Living {
             })
             .collect();
         entries.iter().for_each(|entry| self.say(Record::Entry(entry.clone())));
-        // A vote is durable before it counts; a commit index alone may wait.
+        // A vote must be durable before it takes effect. A commit index alone may stay buffered.
         let vote = Some(MemberId(term % 3 + 1));
         let commit = Index(self.entropy.draw(commit.0, self.said.last().0));
         let state = HardState { term: Term(term), vote, commit };
@@ -174,14 +177,14 @@ fn sayings(life: &Life, acknowledged: Option<usize>) -> Vec<Said> {
     all.split_off(first)
 }
 
-/// Opens what a crash left. Behind what was acknowledged there may be a part of what was under way.
+/// Opens a crash image. It must contain everything acknowledged, and may contain part of the write in flight.
 fn check(life: &Life, root: &Path, acknowledged: Option<usize>, is_believed: bool) -> Result<(), String> {
     let directory = root.join("wal");
     if !directory.is_dir() {
         return ensure(acknowledged.is_none(), || "the log is gone".to_owned());
     }
     let sayings = sayings(life, acknowledged);
-    // A start believes the newest `.snap` file, which may be there before the mark in the log, or be lost.
+    // Startup takes its hint from the newest `.snap` file, which may precede the WAL's snapshot record or be lost.
     let believed = if is_believed { sayings[sayings.len() - 1].mark } else { LogPosition::ZERO };
     let opened = ready(Wal::open_newest(RealDisk::default(), options(&directory), believed, None));
     let Opened { mut wal, recovered, mark } = opened.map_err(|error| error.to_string())?;
@@ -199,7 +202,8 @@ fn check(life: &Life, root: &Path, acknowledged: Option<usize>, is_believed: boo
     ensure(is_whole, || "the next entry is not there".to_owned())
 }
 
-/// Opens what a crash left, goes on, and has it cut short once more, before and after each call that this makes. What was opened once stays what it is. Says how many images that made.
+/// Opens a crash image and appends an entry, simulating a second crash before and after each system call. State that
+/// was recovered once must not change. Returns the number of images checked.
 fn check_again(life: &Life, root: &Path, acknowledged: Option<usize>, entropy: &mut Entropy) -> Result<usize, String> {
     let directory = root.canonicalize().unwrap().join("wal");
     if !directory.is_dir() {
@@ -237,7 +241,7 @@ fn check_again(life: &Life, root: &Path, acknowledged: Option<usize>, entropy: &
     Ok(judged.images)
 }
 
-/// Of the first crash's images, one in so many is cut short a second time.
+/// One in this many images of the first crash gets a second crash.
 const AGAIN_EVERY: usize = 37;
 
 #[test]
@@ -281,7 +285,7 @@ fn a_log_that_is_cut_short_says_what_was_synced_and_at_most_a_part_of_the_rest()
     }
 }
 
-/// The images can show a loss.
+/// Checks that the crash images can reveal data loss at all.
 #[test]
 fn a_log_that_does_not_sync_is_seen_to_lose_what_it_acknowledged() {
     let whole = live(0, 60);

@@ -1,7 +1,9 @@
-//! What the production store and the production log leave on a disk when they are cut short: every call that LMDB and the log make to the system is recorded, and from each
-//! prefix of the calls come images of the disk, as a kill and as a power cut leave it. Each is opened as at any start.
+//! Crash tests of the production store and WAL.
 //!
-//! `make crash-images` makes many images of each prefix; the tests make a few.
+//! Every system call that LMDB and the WAL make is recorded. For each prefix of those calls, the tests build disk
+//! images as a kill or a power loss would leave them, and open each as a normal startup would.
+//!
+//! `make crash-images` builds many images per prefix; the regular test run builds a few.
 #![allow(clippy::unwrap_used)]
 #![cfg(all(target_os = "linux", target_pointer_width = "64"))]
 
@@ -19,7 +21,8 @@ use tempfile::TempDir;
 use self::platters::{Fate, Platters};
 use self::recorder::Call;
 
-/// Power cuts drawn for each prefix, and lives recorded: a sample, or what `CRASH_IMAGES` says.
+/// How many runs to record and how many power losses to simulate per prefix: a small sample, or as set by
+/// `CRASH_IMAGES`.
 struct Effort {
     lives: u64,
     cuts: u64,
@@ -32,20 +35,21 @@ impl Effort {
     }
 }
 
-/// A directory in memory where there is one: images are many, and what a real disk would do is drawn anyway.
+/// A temporary directory, on tmpfs if available: there are many images, and disk behavior is simulated anyway.
 fn new_root() -> TempDir {
     let memory = Path::new("/dev/shm");
     if memory.is_dir() { TempDir::new_in(memory) } else { TempDir::new() }.unwrap()
 }
 
-/// What came of the images of a life.
+/// The result of checking the images of one run.
 struct Judged {
     images: usize,
-    /// What each image that broke a promise was, and which.
+    /// For each image that violated an invariant, a description of the image and the violation.
     broken: Vec<String>,
 }
 
-/// Has an image of each prefix of `calls` judged as a kill leaves it, and `cuts` as power cuts do, with the newest number that was acknowledged before.
+/// For each prefix of `calls`, checks one image as left by a kill and `power_losses` images as left by a power loss.
+/// The callback receives the image's root and the last acknowledgement number in the prefix.
 fn judge(
     (calls, cuts): (&[Call], u64),
     entropy: &mut Entropy,
@@ -54,7 +58,7 @@ fn judge(
     judge_from(0, (calls, cuts), entropy, judge)
 }
 
-/// The same without images of what was there before call `first`.
+/// Like `check_images`, but skips prefixes shorter than `first` calls.
 fn judge_from(
     first: usize,
     (calls, cuts): (&[Call], u64),
@@ -64,7 +68,7 @@ fn judge_from(
     let (mut platters, mut acknowledged) = (Platters::default(), None);
     let mut judged = Judged { images: 0, broken: Vec::new() };
     for place in 0..=calls.len() {
-        // A store or a log that is not there yet is made once, in few calls.
+        // A store or WAL is created only once, in few calls, so sample that phase more heavily.
         let cuts = if acknowledged.is_none() { cuts * 12 } else { cuts };
         let drawn = (0..cuts).map(|_| Fate::POWER_CUTS[entropy.draw(0, Fate::POWER_CUTS.len() as u64 - 1) as usize]);
         let fates: Vec<Fate> = [Fate::Killed].into_iter().chain(drawn).collect();
@@ -90,7 +94,7 @@ fn ensure(holds: bool, why: impl FnOnce() -> String) -> Result<(), String> {
     if holds { Ok(()) } else { Err(why()) }
 }
 
-/// The root of a recorded life, by its real name.
+/// The canonical path of a run's root directory.
 fn real(root: &TempDir) -> PathBuf {
     root.path().canonicalize().unwrap()
 }

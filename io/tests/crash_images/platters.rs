@@ -1,6 +1,8 @@
-//! What a disk may hold after recorded calls: everything, if only the process is gone; after a power cut, what was synced, and of the rest what the disk happened to write.
+//! Models what a disk may contain after a sequence of recorded calls.
 //!
-//! The invariant: each sector, each length and each name holds what it held at some moment from its last sync on, and each on its own.
+//! After a kill it contains everything. After a power loss it contains what was synced, plus an arbitrary subset of the
+//! rest. Invariant: each sector, file length and directory entry independently has a value that it held at some point
+//! since its last sync.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -12,57 +14,55 @@ use detcd_io::entropy::Entropy;
 
 use super::recorder::{Call, Node};
 
-/// What a disk writes whole or not at all.
+/// The unit that a disk writes atomically.
 const SECTOR_BYTES: u64 = 512;
 
 type Sector = Rc<[u8; SECTOR_BYTES as usize]>;
 type Sectors = BTreeMap<u64, Sector>;
 
-/// How an image comes about.
+/// The kind of crash that produces an image.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Fate {
-    /// The process is gone; the system has everything.
+    /// The process was killed. The kernel keeps all writes.
     Killed,
-    /// Without power, nothing that was not synced.
+    /// Power loss: no unsynced data survives.
     Nothing,
-    /// Each write arrived, or did not.
+    /// Power loss: each write survives entirely or not at all.
     Writes,
-    /// Each sector, length and name as it was at some moment since the last sync.
+    /// Power loss: each sector, length and directory entry has some value that it held since the last sync.
     Torn,
-    /// All but a single sector arrived.
+    /// Power loss: all unsynced sectors but one survive.
     AllButOne,
-    /// A single sector arrived.
+    /// Power loss: a single unsynced sector survives.
     OnlyOne,
 }
 
 impl Fate {
-    /// Those of a power cut.
     pub(crate) const POWER_CUTS: [Self; 5] = [Self::Nothing, Self::Writes, Self::Torn, Self::AllButOne, Self::OnlyOne];
 }
 
-/// The disk.
 #[derive(Clone, Default)]
 pub(crate) struct Platters {
     files: Vec<Bytes>,
     names: Names,
-    /// Writes so far.
+    /// Number of calls so far, used to identify writes.
     writes: u64,
 }
 
-/// The bytes of a file.
+/// The durable and pending content of a file.
 #[derive(Clone, Default)]
 struct Bytes {
     durable: Sectors,
     durable_size: u64,
-    /// What sectors held since they were last synced, oldest first, and by which write.
+    /// The versions of each sector since its last sync, oldest first, each with the ID of its write.
     pending: BTreeMap<u64, Vec<(u64, Sector)>>,
-    /// The lengths since.
+    /// The file's lengths since the last sync.
     pending_sizes: Vec<u64>,
 }
 
 #[derive(Clone, Default)]
 struct Names {
-    /// Also of what lies in directories that have no durable name themselves.
+    /// Includes entries in directories that are not durable themselves.
     durable: BTreeMap<PathBuf, Node>,
     pending: Vec<Change>,
 }
@@ -70,7 +70,7 @@ struct Names {
 #[derive(Clone)]
 enum Change {
     Make(PathBuf, Node),
-    /// What moves is found by its new name even if its earlier one was lost.
+    /// The node appears under its new name even if its old name was lost.
     Move(PathBuf, PathBuf, Node),
     Remove(PathBuf),
 }
@@ -104,7 +104,7 @@ impl Platters {
         }
     }
 
-    /// Writes what is left after the crash into `directory`, which is empty.
+    /// Writes the image left by a crash into the empty `directory`.
     pub(crate) fn crash(&self, fate: Fate, entropy: &mut Entropy, directory: &Path) {
         for (path, node) in self.names.after(fate, entropy) {
             let path = directory.join(path);
@@ -129,7 +129,7 @@ impl Names {
 
     fn after(&self, fate: Fate, entropy: &mut Entropy) -> BTreeMap<PathBuf, Node> {
         let mut names = self.durable.clone();
-        // With a journal, the oldest changes made it; without one, any.
+        // With a journal, a prefix of the changes survives. Without one, any subset does.
         let has_journal = entropy.draw(0, 1) == 0;
         let kept = entropy.draw(0, self.pending.len() as u64);
         for (place, change) in self.pending.iter().enumerate() {
@@ -143,7 +143,7 @@ impl Names {
                 change.apply(&mut names);
             }
         }
-        // What is synced in a directory that has no name itself is not found.
+        // A synced entry is unreachable if one of its parent directories is lost.
         let has_place = |path: &&PathBuf| {
             let above = path.ancestors().skip(1).filter(|above| !above.as_os_str().is_empty());
             above.into_iter().all(|above| names.get(above) == Some(&Node::Directory))
@@ -241,7 +241,7 @@ impl Bytes {
         }
     }
 
-    /// What a crash leaves, as if all of it had been synced.
+    /// Returns the content left by a crash, with all of it marked durable.
     fn after(&self, fate: Fate, entropy: &mut Entropy) -> Self {
         let mut left = Self { durable: self.durable.clone(), durable_size: self.durable_size, ..Self::default() };
         let length = self.pending_sizes.len() as u64;
@@ -260,7 +260,7 @@ impl Bytes {
             let version = match fate {
                 Fate::Killed => versions.last(),
                 Fate::Nothing => None,
-                // A write that arrived brings its sectors as they were when it was made.
+                // A surviving write restores its sectors as they were when it was made.
                 Fate::Writes => versions.iter().rev().find(|(write, _)| luck >> (write % 64) & 1 == 1),
                 Fate::Torn => entropy.draw(0, versions.len() as u64).checked_sub(1).map(|at| &versions[at as usize]),
                 Fate::AllButOne if is_chosen => None,
@@ -273,7 +273,7 @@ impl Bytes {
         left
     }
 
-    /// Writes what is durable to a file.
+    /// Writes the durable content to a file.
     fn put(&self, path: &Path) {
         let file = File::create_new(path).unwrap();
         file.set_len(self.durable_size).unwrap();
@@ -289,7 +289,7 @@ impl Bytes {
         self.put_run(&file, &run);
     }
 
-    /// As far as the file reaches.
+    /// Writes a run of sectors, clipped to the file's length.
     fn put_run(&self, file: &File, (start, bytes): &(u64, Vec<u8>)) {
         let room = self.durable_size.saturating_sub(*start).min(bytes.len() as u64);
         file.write_all_at(&bytes[..room as usize], *start).unwrap();

@@ -1,4 +1,4 @@
-//! What the system was asked to do below a directory, in order.
+//! Records the file system calls made below a directory, in order.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -6,20 +6,19 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
 
-/// Names a file, whatever its path.
+/// Identifies a file independently of its path.
 pub(crate) type FileId = usize;
 
-/// What a name stands for.
+/// The target of a directory entry.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Node {
     File(FileId),
     Directory,
 }
 
-/// One thing that was asked for, and done. Paths are below the root.
+/// A call that succeeded. Paths are relative to the root.
 #[derive(Clone, Debug)]
 pub(crate) enum Call {
-    /// A file that was not there before.
     MakeFile {
         path: PathBuf,
         file: FileId,
@@ -32,7 +31,7 @@ pub(crate) enum Call {
         offset: u64,
         bytes: Vec<u8>,
     },
-    /// The end of a write through a descriptor that syncs what it writes, and nothing else.
+    /// The completion of an `O_DSYNC` write, which syncs only the range that it wrote.
     Written {
         file: FileId,
         offset: u64,
@@ -42,7 +41,7 @@ pub(crate) enum Call {
         file: FileId,
         size: u64,
     },
-    /// At least so long.
+    /// Extends the file to at least `size` bytes.
     Allocate {
         file: FileId,
         size: u64,
@@ -53,7 +52,7 @@ pub(crate) enum Call {
     SyncDirectory {
         path: PathBuf,
     },
-    /// With what moves.
+    /// `node` is the file or directory that moves.
     Rename {
         from: PathBuf,
         to: PathBuf,
@@ -62,7 +61,7 @@ pub(crate) enum Call {
     Remove {
         path: PathBuf,
     },
-    /// Whoever asked was told that what it numbers so is durable.
+    /// The caller was told that the write with this number is durable.
     Acknowledged {
         number: usize,
     },
@@ -82,33 +81,34 @@ impl fmt::Display for Call {
 #[derive(Default)]
 struct Recording {
     root: PathBuf,
-    /// What is there now.
+    /// The paths that currently exist.
     names: BTreeMap<PathBuf, Node>,
     files: usize,
     calls: Vec<Call>,
 }
 
-/// Recordings under way. Tests run side by side, each below a root of its own.
+/// The active recordings. Tests run concurrently, each below its own root.
 static RECORDINGS: Mutex<Vec<Recording>> = Mutex::new(Vec::new());
 
 fn recordings() -> MutexGuard<'static, Vec<Recording>> {
     RECORDINGS.lock().unwrap()
 }
 
-/// A recording under way.
+/// A handle to an active recording.
 pub(crate) struct Recorder {
     root: PathBuf,
 }
 
 impl Recorder {
-    /// Records what happens below `root`, which is empty.
+    /// Starts recording below `root`, which must be empty.
     pub(crate) fn start(root: &Path) -> Self {
         let root = root.canonicalize().unwrap();
         recordings().push(Recording { root: root.clone(), ..Recording::default() });
         Self { root }
     }
 
-    /// Records what happens below `root` from now on. What is there already comes first, as calls that made it and made it durable: so many they are.
+    /// Starts recording below a non-empty `root`. The recording begins with calls that create and sync the existing
+    /// content, and their number is returned.
     pub(crate) fn take_over(root: &Path) -> (Self, usize) {
         let root = root.canonicalize().unwrap();
         let mut recording = Recording { root: root.clone(), ..Recording::default() };
@@ -182,7 +182,7 @@ impl Recording {
     }
 }
 
-/// LMDB's table of readers is of no use to the next process, and is not part of an image.
+/// LMDB's reader table is useless to the next process, so it is not part of an image.
 fn is_of_this_process_only(path: &Path) -> bool {
     path.ends_with("lock.mdb")
 }
@@ -197,7 +197,7 @@ fn on_calls_below(path: &Path, record: impl FnOnce(&mut Recording, &Path)) {
     record(recording, &below);
 }
 
-/// The path of an open file or directory now; none once it has lost its name.
+/// The current path of an open file or directory, or `None` if it has been unlinked.
 pub(crate) fn path_of(fd: i32) -> Option<PathBuf> {
     if recordings().is_empty() {
         return None;

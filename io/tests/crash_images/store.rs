@@ -1,4 +1,7 @@
-//! LMDB under the store's adapter. Whatever is cut, it opens, holds what some batch left – none older than the last one that was acknowledged – and takes the next batch.
+//! Crash tests of the LMDB backend.
+//!
+//! After any crash, the store must open, contain the state after some batch no older than the last acknowledged one,
+//! and accept the next batch.
 
 use std::fs::File;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -20,12 +23,12 @@ use detcd_io::wal::fuzz::ready;
 use super::recorder::{Call, Recorder};
 use super::{Effort, ensure, judge, judge_from, new_root, real};
 
-/// What a store held after each batch, and what was asked of the disk for it.
+/// The store's state after each batch, and the system calls that produced it.
 struct Life {
     calls: Vec<Call>,
-    /// In place of a batch's number, what it was.
+    /// The batches, indexed by batch number.
     batches: Vec<Batch>,
-    /// In place of a batch's number, the hash of what is there after it.
+    /// The hash of the store after each batch, indexed by batch number.
     states: Vec<u64>,
 }
 
@@ -36,13 +39,13 @@ struct Living {
     recorder: Recorder,
     /// The newest revision.
     newest: i64,
-    /// Revisions that are there.
+    /// The revisions that have not been removed.
     present: Vec<RevisionKey>,
     batches: Vec<Batch>,
     states: Vec<u64>,
 }
 
-/// The hash of everything in a store.
+/// Hashes the entire content of a store.
 fn everything(backend: &impl Backend) -> u64 {
     let mut hasher = DefaultHasher::new();
     for bucket in Bucket::ALL {
@@ -61,7 +64,7 @@ fn sync_directory(path: &Path) {
 }
 
 impl Living {
-    /// What a start does.
+    /// Creates the store as a member's startup does.
     fn begin(root: &Path, entropy: Entropy) -> Self {
         let recorder = Recorder::start(root);
         let home = root.join("lmdb");
@@ -77,7 +80,7 @@ impl Living {
         Self { lmdb, twin, entropy, recorder, newest: 1, present: Vec::new(), batches, states }
     }
 
-    /// New rows of every length, changes of tables, and rows that a compaction removes.
+    /// Generates a batch with new rows of varied sizes, table changes, and rows removed by a compaction.
     fn draw_batch(&mut self) -> Batch {
         let number = self.batches.len() as u64;
         let mut batch =
@@ -122,7 +125,7 @@ impl Living {
         batch
     }
 
-    /// A copy in small chunks takes the store's place, with batches in between.
+    /// Replaces the store with a copy made in small chunks, committing batches in between.
     fn defragment(&mut self) {
         let mut copying = ready(OnlineCopy::begin(&self.lmdb)).unwrap();
         let mut batches = self.entropy.draw(0, 4);
@@ -148,7 +151,7 @@ fn live(seed: u64, batches: usize) -> Life {
     while living.batches.len() < batches {
         match living.entropy.draw(0, 14) {
             0 => living.defragment(),
-            // Pages that somebody reads are not used again.
+            // A reader prevents its pages from being reused.
             1 => frozen = Some(living.lmdb.freeze().unwrap()),
             2 => drop(frozen.take()),
             _ => drop(living.commit()),
@@ -162,7 +165,7 @@ fn live(seed: u64, batches: usize) -> Life {
     Life { calls: recorder.finish(), batches, states }
 }
 
-/// Opens what a crash left: the state after which batch it is, which must be one of these.
+/// Opens a crash image. Returns the number of the batch whose state it contains, which must be in `allowed`.
 fn open(life: &Life, root: &Path, allowed: RangeInclusive<usize>) -> Result<(Lmdb, usize), String> {
     let lmdb = Lmdb::open(&root.join("lmdb")).map_err(|fault| fault.to_string())?;
     let found = everything(&lmdb);
@@ -173,12 +176,12 @@ fn open(life: &Life, root: &Path, allowed: RangeInclusive<usize>) -> Result<(Lmd
     }
 }
 
-/// After the newest batch that was acknowledged there may be the next one.
+/// The image may contain the last acknowledged batch or the one after it.
 fn allowed(acknowledged: Option<usize>) -> RangeInclusive<usize> {
     acknowledged.map_or(0..=0, |number| number..=number + 1)
 }
 
-/// Commits the batch that comes after batch `state`, and asks whether it is whole.
+/// Commits the batch that follows batch `state` and verifies the result.
 fn go_on(life: &Life, lmdb: &Lmdb, state: usize) -> Result<(), String> {
     let Some(next) = life.batches.get(state + 1) else { return Ok(()) };
     let committed = ready(lmdb.commit(next)).map_err(|fault| format!("the next batch: {fault}"))?;
@@ -186,14 +189,14 @@ fn go_on(life: &Life, lmdb: &Lmdb, state: usize) -> Result<(), String> {
     ensure(is_whole, || format!("batch {} is not whole on what was found", state + 1))
 }
 
-/// Whether there is a store; before one was acknowledged there may be none.
+/// Whether the store exists. It may be missing only if its creation was never acknowledged.
 fn is_there(root: &Path, acknowledged: Option<usize>) -> Result<bool, String> {
     let is_there = root.join("lmdb").is_dir();
     ensure(is_there || acknowledged.is_none(), || "the store is gone".to_owned())?;
     Ok(is_there)
 }
 
-/// Opens what a crash left, and goes on.
+/// Opens a crash image and commits the next batch.
 fn check(life: &Life, root: &Path, acknowledged: Option<usize>) -> Result<(), String> {
     if !is_there(root, acknowledged)? {
         return Ok(());
@@ -202,7 +205,7 @@ fn check(life: &Life, root: &Path, acknowledged: Option<usize>) -> Result<(), St
     go_on(life, &lmdb, state)
 }
 
-/// The same, and has it cut short once more, before and after each call that this makes. Says how many images that made.
+/// Like `check`, but simulates a second crash before and after each system call. Returns the number of images checked.
 fn check_again(life: &Life, root: &Path, acknowledged: Option<usize>, entropy: &mut Entropy) -> Result<usize, String> {
     let root = root.canonicalize().unwrap();
     if !is_there(&root, acknowledged)? {
@@ -226,10 +229,10 @@ fn check_again(life: &Life, root: &Path, acknowledged: Option<usize>, entropy: &
     Ok(judged.images)
 }
 
-/// Of the first crash's images, one in so many is cut short a second time.
+/// One in this many images of the first crash gets a second crash.
 const AGAIN_EVERY: usize = 23;
 
-/// Second crashes of one life: how many first images there were and how many second ones, and what broke.
+/// Runs the second-crash checks for one trace. Returns the numbers of first and second images, and the failures.
 fn crash_twice(life: &Life, seed: u64, cuts: u64) -> (usize, usize, Vec<String>) {
     let (mut entropy, mut dice) = (Entropy::seeded(seed), Entropy::seeded(!seed));
     let (mut firsts, mut seconds) = (0, 0);
@@ -270,7 +273,8 @@ fn a_store_that_is_cut_short_holds_a_batch_that_is_not_too_old() {
     }
 }
 
-/// The images can show a loss. Only the writes of LMDB's metas are taken back: behind a meta without its pages LMDB would read wherever they lead.
+/// Checks that the crash images can reveal data loss at all. Only the syncs of LMDB's meta pages are dropped: given a
+/// meta page without its data pages, LMDB would follow dangling pointers.
 #[test]
 fn a_store_that_does_not_sync_its_metas_is_seen_to_lose_batches() {
     let mut life = live(0, 12);

@@ -1,4 +1,4 @@
-//! The directories that etcd wrote, and a start on them.
+//! Loads the golden etcd data directories and builds the options for starting a member on them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,14 +17,14 @@ use detcd_io::boot::options::{ClusterState, Recovery, StartOptions};
 use detcd_io::disk::MemoryDisk;
 use detcd_io::store::leases::LeaseSettings;
 
-/// A directory of etcd's.
+/// A data directory that etcd wrote.
 pub(crate) struct Case {
     pub(crate) name: String,
     pub(crate) files: BTreeMap<PathBuf, Vec<u8>>,
     pub(crate) expect: Expect,
 }
 
-/// What etcd answers on it, or what we say.
+/// What etcd reports for the directory, or the error with which detcd rejects it.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Expect {
@@ -38,7 +38,7 @@ pub(crate) struct Expect {
     pub(crate) access: Rights,
 }
 
-/// Users and roles by name: a user's roles; a role's permissions, each with its kind, key and end of the range.
+/// Users and roles by name. A user maps to its roles, and a role to its permissions as type, key and range end.
 #[derive(Debug, Default, Deserialize, Eq, PartialEq)]
 #[serde(default)]
 pub(crate) struct Rights {
@@ -48,7 +48,7 @@ pub(crate) struct Rights {
     pub(crate) roles: BTreeMap<String, Vec<[String; 3]>>,
 }
 
-/// All of them, by name.
+/// All cases, sorted by name.
 pub(crate) fn cases() -> Vec<Case> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/golden/etcd");
     let mut directories: Vec<PathBuf> = fs::read_dir(root).unwrap().map(|entry| entry.unwrap().path()).collect();
@@ -69,12 +69,11 @@ impl Case {
         Self { name: directory.file_name().unwrap().to_str().unwrap().to_owned(), files, expect }
     }
 
-    /// The case with this name.
     pub(crate) fn named(name: &str) -> Self {
         cases().into_iter().find(|case| case.name == name).unwrap()
     }
 
-    /// The directory on a disk in memory, as `d`.
+    /// Copies the directory to `d` on an in-memory disk.
     pub(crate) fn in_memory(&self) -> MemoryDisk {
         let disk = MemoryDisk::new();
         for (path, bytes) in &self.files {
@@ -84,7 +83,7 @@ impl Case {
     }
 }
 
-/// A start on a data directory.
+/// The options for starting a member on `data_dir`.
 pub(crate) fn start(data_dir: &Path) -> Start {
     Start {
         places: MemberPaths::new(data_dir.to_owned(), None),

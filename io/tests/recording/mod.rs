@@ -1,4 +1,4 @@
-//! A disk in memory that notes, in order, every call that changes something or makes it durable.
+//! An in-memory disk that records, in order, every call that modifies or syncs data.
 
 use std::ffi::OsString;
 use std::io;
@@ -20,7 +20,7 @@ pub(crate) struct RecordingFile {
 }
 
 impl RecordingDisk {
-    /// The calls since the last look.
+    /// Returns and clears the recorded calls.
     pub(crate) fn calls(&self) -> Vec<String> {
         std::mem::take(&mut *self.calls.lock().unwrap())
     }

@@ -1,4 +1,5 @@
-//! A slow, plain reader of log files, written apart from the real one: whole files in memory, one bit of checksum at a time.
+//! A slow, simple reference reader for WAL segments, independent of the real one. It keeps whole files in memory and
+//! computes the checksum bit by bit.
 
 #![allow(dead_code, reason = "each test uses its part")]
 
@@ -13,7 +14,7 @@ use detcd_io::disk::MemoryDisk;
 use detcd_io::wal::names;
 use detcd_proto::{raftpb, walpb};
 
-/// A record and where its frame ends.
+/// A record and the offset at which its frame ends.
 #[derive(Clone, Debug)]
 pub(crate) struct Frame {
     pub(crate) end: usize,
@@ -21,7 +22,7 @@ pub(crate) struct Frame {
     pub(crate) data: Bytes,
 }
 
-/// The records of a sound file.
+/// Parses the records of an intact segment.
 pub(crate) fn frames(bytes: &[u8], crc: &mut u32) -> Vec<Frame> {
     let mut found = Vec::new();
     let mut place = 0;
@@ -46,14 +47,14 @@ pub(crate) fn frames(bytes: &[u8], crc: &mut u32) -> Vec<Frame> {
     found
 }
 
-/// The records of all files of a sound log.
+/// Parses the records of all segments of an intact WAL.
 pub(crate) fn all_frames(disk: &MemoryDisk, dir: &Path) -> Vec<Frame> {
     let mut crc = 0;
     let names = detcd_io::wal::fuzz::ready(names(disk, dir)).expect("names");
     names.iter().flat_map(|name| frames(&disk.bytes(&dir.join(name.to_string())).expect("bytes"), &mut crc)).collect()
 }
 
-/// What records say when read from `start` on.
+/// The hard state and the entries after index `start` that the records yield.
 pub(crate) fn replay(frames: &[Frame], start: u64) -> (HardState, Vec<Entry>) {
     let mut state = HardState::default();
     let mut entries: Vec<Entry> = Vec::new();

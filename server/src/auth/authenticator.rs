@@ -1,4 +1,4 @@
-//! What lets clients in: their passwords, and the tokens that they get for them.
+//! Client authentication: password verification and token issuance.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -14,22 +14,22 @@ use super::jwt::Jwt;
 use super::passwords::Passwords;
 use crate::config::Auth;
 
-/// Letters of a simple token, and how many it has before its place in the log.
+/// The alphabet and length of a simple token's random prefix, which precedes its log index.
 const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
 const PREFIX_LETTERS: usize = 16;
 
-/// The kinds of tokens that a member takes.
+/// The token provider (`--auth-token`).
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum TokenKind {
-    /// Random ones, which members remember.
+    /// Random tokens that members store.
     Simple,
-    /// Signed ones.
+    /// Signed, stateless tokens.
     Jwt(Arc<Jwt>),
-    /// None: nobody gets in with a password.
+    /// No tokens: password authentication always fails.
     None,
 }
 
-/// Makes tokens and looks at passwords.
+/// Issues tokens and verifies passwords.
 #[derive(Debug)]
 pub struct Authenticator {
     tokens: TokenKind,
@@ -38,26 +38,25 @@ pub struct Authenticator {
 }
 
 impl Authenticator {
-    /// One of this configuration. What it draws tells nobody what `entropy` gives to others.
+    /// Uses its own branches of `entropy`, so its output reveals nothing about what other users of `entropy` draw.
     #[must_use]
     pub fn new(config: &Auth, entropy: &Entropy) -> Self {
         let passwords = Passwords::new(config.bcrypt_cost, entropy.branch(1));
         Self { tokens: config.tokens.clone(), passwords, dice: Mutex::new(entropy.branch(2)) }
     }
 
-    /// The kind of tokens.
     #[must_use]
     pub const fn tokens(&self) -> &TokenKind {
         &self.tokens
     }
 
-    /// The queue for passwords.
+    /// The bcrypt work queue.
     #[must_use]
     pub const fn passwords(&self) -> &Passwords {
         &self.passwords
     }
 
-    /// How the next token begins; empty if that does not go through the log.
+    /// A random prefix for the next simple token. Empty for other token kinds, which are not replicated through Raft.
     pub(crate) fn token_prefix(&self) -> String {
         match self.tokens {
             TokenKind::None | TokenKind::Jwt(_) => String::new(),
@@ -72,10 +71,10 @@ impl Authenticator {
         }
     }
 
-    /// The token that a user gets, whose request was applied at `index`.
+    /// Issues the token for a user whose Authenticate request was applied at `index`.
     ///
     /// # Errors
-    /// This member gives none.
+    /// This member cannot issue tokens: it has no token provider or no signing key.
     pub(crate) fn token(&self, info: &AuthInfo, prefix: &str, index: Index) -> Result<String, Rejected> {
         match &self.tokens {
             TokenKind::Simple => Ok(tokens::text(prefix, index)),

@@ -1,7 +1,8 @@
-//! JSON Web Tokens: members know a user by a signature, and remember nothing.
+//! JSON Web Tokens: stateless tokens that identify a user by a signature.
 //!
-//! The methods, claims and options are etcd's, so that members of both kinds take each other's tokens. Invariant: a token counts only if it is signed by the one method that this member was
-//! given a key for, whatever it says of itself.
+//! Signing methods, claims and options match etcd's, so detcd and etcd members accept each other's tokens.
+//!
+//! Invariant: a token is accepted only if it is signed with the configured method, whatever its `alg` header claims.
 
 use std::fmt::{self, Debug, Display, Formatter};
 use std::time::Duration;
@@ -21,22 +22,22 @@ use x509_parser::pem::Pem;
 
 use crate::tls::files::parsed;
 
-/// Why there are no keys.
+/// An error loading the signing or verification keys.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum KeyError {
-    /// There is no such method.
+    /// Unknown signing method.
     #[error("auth: invalid auth signature method")]
     Method,
-    /// No file was named, or an empty one.
+    /// No key file was given, or it is empty.
     #[error("auth: missing key data")]
     Missing,
-    /// They are no pair.
+    /// The public and private keys are not a pair.
     #[error("auth: public and private keys don't match")]
     Mismatch,
-    /// `priv-key` has no key that can be read, or none for this method.
+    /// `priv-key` has no readable key for this method.
     #[error("auth: priv-key holds no private key for this sign-method (PEM, not encrypted; RSA from 2048 bits on)")]
     Private,
-    /// The same of `pub-key`.
+    /// `pub-key` has no readable key for this method.
     #[error("auth: pub-key holds no public key for this sign-method (PEM: a public key or a certificate)")]
     Public,
 }
@@ -44,23 +45,23 @@ pub enum KeyError {
 type Sign = Box<dyn Fn(&[u8]) -> Option<Vec<u8>> + Send + Sync>;
 type Verify = Box<dyn Fn(&[u8], &[u8]) -> bool + Send + Sync>;
 
-/// Signs and verifies; without a private key it only verifies.
+/// Signing and verification functions. `sign` is `None` without a private key.
 struct Keys {
     sign: Option<Sign>,
     verify: Verify,
 }
 
-/// Makes and reads tokens.
+/// Signs and verifies tokens.
 pub struct Jwt {
     method: String,
     ttl: Duration,
     keys: Keys,
-    /// Tells keys apart.
+    /// SHA-256 of the key files, for equality checks.
     digest: [u8; 32],
 }
 
 impl Debug for Jwt {
-    /// Without the keys.
+    /// Omits the keys.
     fn fmt(&self, out: &mut Formatter<'_>) -> fmt::Result {
         out.debug_struct("Jwt").field("method", &self.method).field("ttl", &self.ttl).finish_non_exhaustive()
     }
@@ -75,7 +76,7 @@ impl PartialEq for Jwt {
 impl Eq for Jwt {}
 
 impl Jwt {
-    /// Tokens of a method, with the contents of the key files; what was not given is empty.
+    /// Creates a provider from the contents of the key files. Pass an empty slice for a key that was not given.
     ///
     /// # Errors
     /// [`KeyError`].
@@ -89,7 +90,7 @@ impl Jwt {
         Ok(Self { method: method.to_owned(), ttl, keys, digest: digest.finalize().into() })
     }
 
-    /// A token for a user, if this member has a key to sign with.
+    /// Signs a token for a user. Returns `None` if this member has no signing key.
     #[must_use]
     pub fn sign(&self, info: &AuthInfo, now: Duration) -> Option<String> {
         let sign = self.keys.sign.as_ref()?;
@@ -101,7 +102,7 @@ impl Jwt {
         Some(format!("{said}.{}", BASE64.encode(signature)))
     }
 
-    /// Whose token this is, and the revision of users and roles at which they got it.
+    /// Verifies a token. Returns its user and the auth revision at which it was issued.
     #[must_use]
     pub fn read(&self, token: &str, now: Duration) -> Option<AuthInfo> {
         let (said, signature) = token.rsplit_once('.')?;
@@ -114,14 +115,14 @@ impl Jwt {
         }
         let claims = decoded(claims)?;
         let now = now.as_secs_f64();
-        // Either may be left out, but must be a number.
+        // Both claims are optional, but must be numbers if present.
         let ends = claims.get("exp").map_or(Some(f64::INFINITY), Value::as_f64)?;
         let begins = claims.get("nbf").map_or(Some(0.0), Value::as_f64)?;
         if ends <= now || now < begins {
             return None;
         }
         let revision = claims.get("revision")?.as_f64()?;
-        // Beyond 2^53 there is none, and below zero it is zero.
+        // Real revisions never exceed 2^53, and the cast saturates negative values to zero.
         Some(AuthInfo { username: claims.get("username")?.as_str()?.to_owned(), revision: revision as u64 })
     }
 }
@@ -165,7 +166,7 @@ fn secret(algorithm: hmac::Algorithm, secret: &[u8]) -> Result<Keys, KeyError> {
     })
 }
 
-/// The private key in a file, if one was given.
+/// Parses the private key of a PEM file. Returns `None` if no file was given.
 fn private_key<K>(pem: &[u8], read: impl FnOnce(&PrivateKeyDer<'_>) -> Option<K>) -> Result<Option<K>, KeyError> {
     if pem.is_empty() {
         return Ok(None);
@@ -174,7 +175,8 @@ fn private_key<K>(pem: &[u8], read: impl FnOnce(&PrivateKeyDer<'_>) -> Option<K>
     read(&key).ok_or(KeyError::Private).map(Some)
 }
 
-/// The bits of the public key in a file, if one was given: a point, or the numbers of RSA.
+/// Extracts the raw public key (a curve point or the RSA modulus and exponent) from a PEM file. Returns `None` if no
+/// file was given.
 fn public_key(pem: &[u8]) -> Result<Option<Vec<u8>>, KeyError> {
     if pem.is_empty() {
         return Ok(None);
@@ -194,7 +196,7 @@ fn public_key(pem: &[u8]) -> Result<Option<Vec<u8>>, KeyError> {
     Ok(Some(info.subject_public_key.raw_bytes().to_vec()))
 }
 
-/// The public key to verify with: the private one's, which the given one must be, too.
+/// Selects the verification key. If both are present, the key derived from the private key must equal the given one.
 fn matching(own: Option<Vec<u8>>, given: Option<Vec<u8>>) -> Result<Vec<u8>, KeyError> {
     match (own, given) {
         (None, None) => Err(KeyError::Missing),
@@ -242,7 +244,7 @@ fn ed25519(public: &[u8], private: &[u8]) -> Result<Keys, KeyError> {
     Ok(Keys { sign, verify: Box::new(move |said, signature| key.verify(said, signature).is_ok()) })
 }
 
-/// The keys of one curve.
+/// Defines the key loader for one ECDSA curve.
 macro_rules! curve {
     ($name:ident) => {
         fn $name(public: &[u8], private: &[u8]) -> Result<Keys, KeyError> {
@@ -285,7 +287,7 @@ mod tests {
 
     const NOW: Duration = Duration::from_secs(1_000_000);
 
-    /// A key file, made by openssl.
+    /// Reads a key file generated by openssl.
     fn file(name: &str) -> Vec<u8> {
         std::fs::read(format!("{}/tests/jwt/{name}.pem", env!("CARGO_MANIFEST_DIR"))).expect("it is there")
     }
@@ -298,7 +300,7 @@ mod tests {
         Jwt::new(method, Duration::from_mins(5), (public, private))
     }
 
-    /// For each method: the names of its keys, and a token that etcd 3.7.4 signed with them.
+    /// Each method is tested with its key files and with a token that etcd 3.7.4 signed using the same keys.
     #[test]
     fn tokens_of_every_method_are_made_and_read() {
         let foreign = include_str!("../../tests/jwt/tokens.txt");
@@ -370,7 +372,7 @@ mod tests {
         assert_eq!(refused("ES384", &other, b""), Some(KeyError::Public));
     }
 
-    /// A public key is no secret: whoever signs with it as if it were one must not get in.
+    /// Algorithm confusion: a token signed with the public key as an HMAC secret must be rejected.
     #[test]
     fn a_token_does_not_choose_its_method() {
         let public = file("rsa-public");

@@ -1,7 +1,9 @@
-//! Who asks, and whether they may: what every way to the log, to keys and to watchers demands of a request.
+//! Authentication and authorization of client requests.
 //!
-//! A [`Caller`] is made in one place, from a request's metadata, and cannot be left out: nothing is proposed, read or watched without one. What may be done is decided by
-//! [`permit::check`] alone, for writes once more when they are applied. Invariant: a read that somebody was permitted is answered only if users and roles are still the same.
+//! Every proposal, read and watch requires a [`Caller`], which is built from request metadata in one place.
+//! [`permit::check`] alone makes authorization decisions; writes are checked again when they are applied.
+//!
+//! Invariant: an authorized read is answered only if the auth revision has not changed since the check.
 
 pub mod authenticator;
 pub mod jwt;
@@ -32,47 +34,47 @@ use crate::overload::BusyConnection;
 use crate::status;
 use crate::timeline::{Phase, Timeline};
 
-/// Where clients and gateways put their token.
+/// Metadata keys in which clients and gateways send their token.
 const TOKEN_KEYS: [&str; 2] = ["token", "authorization"];
 
-/// Who asks, as far as the request tells.
+/// The unverified credentials and per-request state of a request's sender.
 #[derive(Clone, Debug)]
 #[must_use = "whoever asks must be checked"]
 pub struct Caller {
     who: Who,
-    /// The type of the request, for those who are told of refusals.
+    /// The request's type name, for logging denials.
     request: &'static str,
-    /// Whether the request may wait while the member has too many.
+    /// Whether the request waits or is rejected when the member is at its request limit.
     pub(crate) when_full: WhenFull,
-    /// Of the request, if it came by a socket.
+    /// The request's timeline, if it arrived over a socket.
     pub(crate) timeline: Option<Timeline>,
 }
 
 #[derive(Clone, Debug)]
 enum Who {
-    /// Whoever sent the request, by what came with it.
+    /// A client, with the credentials that came with its request.
     Client {
-        /// What they got for a password.
+        /// The token from a previous Authenticate call.
         token: Option<String>,
-        /// The name in their certificate.
+        /// The common name of the client certificate.
         certified: Option<Arc<str>>,
     },
-    /// A user whose token was looked at when a long request began.
+    /// A user whose token was verified when a long-running request started.
     User(String),
-    /// This member itself, or another one that has checked its client.
+    /// This member, or a peer that has already authorized its client.
     Member,
 }
 
 impl Caller {
-    /// What a member does by itself, or for another member.
+    /// The caller for a member's own requests and those it makes for a peer.
     pub const MEMBER: Self = Self { who: Who::Member, request: "", when_full: WhenFull::Wait, timeline: None };
 
-    /// Whoever sent this request. A token counts more than a certificate, also a wrong one.
+    /// Extracts the caller from a request. A token takes precedence over a certificate, even if the token is invalid.
     pub(crate) fn of<T>(request: &Request<T>) -> Self {
         let headers = request.metadata().as_ref();
         let token = TOKEN_KEYS.into_iter().find_map(|key| header::find(headers, key));
         let certificate = request.extensions().get::<ClientCertificate>();
-        // A gateway shows its own.
+        // A gateway presents its own certificate, not the client's.
         let certificate = certificate.filter(|_| header::find(headers, "grpcgateway-accept").is_none());
         let certified = certificate.map(|certificate| Arc::clone(&certificate.common_name));
         let who = Who::Client { token: token.map(|token| text(token.as_bytes())), certified };
@@ -80,20 +82,20 @@ impl Caller {
         Self { who, request: refusals::path::<T>(), when_full, timeline: request.extensions().get().cloned() }
     }
 
-    /// Whoever sent this token, if any, with a `T`.
+    /// A client that sent a request of type `T` with this token, if any.
     pub fn with_token<T>(token: Option<&[u8]>) -> Self {
         let who = Who::Client { token: token.map(text), certified: None };
         Self { who, request: refusals::path::<T>(), when_full: WhenFull::Wait, timeline: None }
     }
 
-    /// The request is in this phase from now on.
+    /// Records that the request has entered `phase`.
     pub(crate) fn enter(&self, phase: Phase) {
         if let Some(timeline) = &self.timeline {
             timeline.enter(phase, Instant::now());
         }
     }
 
-    /// The token, for another member that has to check it, too.
+    /// The client's token, for forwarding to a peer that must also verify it.
     #[must_use]
     pub fn token(&self) -> Option<&str> {
         match &self.who {
@@ -103,50 +105,48 @@ impl Caller {
     }
 }
 
-/// A token without its scheme. What is no text is no token either, and refused as such.
+/// Strips the `Bearer` scheme. Invalid UTF-8 is converted lossily and later rejected as an invalid token.
 fn text(token: &[u8]) -> String {
     let token = String::from_utf8_lossy(token);
     token.strip_prefix("Bearer ").unwrap_or(&token).to_owned()
 }
 
-/// A watcher that was asked for, and why it is refused if its client may not have it.
+/// A watch create request after its permission check: the request, or the reason it was denied.
 #[derive(Debug)]
 pub(crate) struct JudgedWatch(Result<Create, Rejected>);
 
 impl JudgedWatch {
-    /// The watcher.
     pub(crate) fn into_inner(self) -> Result<Create, Rejected> {
         self.0
     }
 }
 
-/// Somebody who may do everything: an administrator, or this member itself.
+/// A caller with admin permission: an administrator, or this member itself.
 #[derive(Debug)]
 pub struct Administrator(Caller);
 
 impl Administrator {
-    /// What a member does by itself, or for another member.
+    /// The administrator for a member's own requests and those it makes for a peer.
     pub const MEMBER: Self = Self(Caller::MEMBER);
 
-    /// Who it is.
     pub const fn caller(&self) -> &Caller {
         &self.0
     }
 }
 
-/// The right to a read: it ends when users or roles change.
+/// Authorization for a read. It is invalidated when users or roles change.
 #[derive(Debug)]
 #[must_use = "it may have ended when the answer is there"]
 pub struct Permit {
-    /// The revision of users and roles; zero if they do not matter.
+    /// The auth revision at the time of the check; zero if no recheck is needed.
     revision: u64,
 }
 
 impl<B: Backend> ServerContext<B> {
-    /// The name under which a request goes into the log.
+    /// Authenticates the caller. Returns the user and auth revision that go into the Raft entry's header.
     ///
     /// # Errors
-    /// An invalid token.
+    /// The token is invalid.
     pub(crate) async fn identify(&self, caller: &Caller) -> Result<AuthInfo, Rejected> {
         let (token, certified) = match &caller.who {
             Who::Client { token, certified } => (token, certified),
@@ -155,7 +155,7 @@ impl<B: Backend> ServerContext<B> {
             }
             Who::Member => return Ok(AuthInfo::default()),
         };
-        // As long as authentication is off, nobody looks at tokens, however wrong they are.
+        // While authentication is disabled, tokens are ignored, even invalid ones.
         if let Some(token) = token
             && self.store().is_auth_enabled()
         {
@@ -169,14 +169,16 @@ impl<B: Backend> ServerContext<B> {
                 Rejected::InvalidAuthToken
             });
         }
-        // A certificate names its owner even then: the log has the name, and may be applied after the switch.
+        // The certificate's name is used even with authentication disabled: the entry may be applied after it is
+        // enabled.
         Ok(certified.as_ref().map_or_else(AuthInfo::default, |name| AuthInfo {
             username: name.to_string(),
             revision: self.store().auth().revision(),
         }))
     }
 
-    /// The same caller for a request that may wait for hours, longer than its token lives. What the user may do is asked each time all the same.
+    /// Resolves the caller's token to a user name, for a request that may outlive the token. Permissions are still
+    /// checked on every use.
     pub(crate) async fn by_name(&self, caller: &Caller) -> Caller {
         let who = match self.identify(caller).await {
             Ok(info) if !info.username.is_empty() => Who::User(info.username),
@@ -185,21 +187,21 @@ impl<B: Backend> ServerContext<B> {
         Caller { who, ..caller.clone() }
     }
 
-    /// Whose simple token this is. It holds for users and roles as they are now.
+    /// Looks up the user of a simple token. Simple tokens always use the current auth revision.
     async fn user_of_token(&self, caller: &Caller, token: &str) -> Option<AuthInfo> {
         let mut known = self.store().user_of_token(token);
         if known.is_none() && is_ahead(token, self.driver().gauges().applied()) {
-            // Another member gave it, in an entry that is on its way here.
+            // Another member issued the token, in an entry that this member has not applied yet.
             self.read_barrier(caller).await.ok()?;
             known = self.store().user_of_token(token);
         }
         known.map(|username| AuthInfo { username, revision: self.store().auth().revision() })
     }
 
-    /// Asks whether somebody may do something that does not go through the log.
+    /// Authorizes an action that does not go through Raft.
     ///
     /// # Errors
-    /// Why not.
+    /// Authentication failed or permission was denied.
     pub async fn permit(&self, caller: &Caller, action: Action<'_>) -> Result<Permit, Status> {
         if matches!(caller.who, Who::Member) || !self.store().is_auth_enabled() {
             return Ok(Permit { revision: 0 });
@@ -214,19 +216,19 @@ impl<B: Backend> ServerContext<B> {
         Ok(Permit { revision })
     }
 
-    /// Asks whether somebody may do what only administrators may.
+    /// Requires admin permission.
     ///
     /// # Errors
-    /// Why not.
+    /// Authentication failed or permission was denied.
     pub async fn administrator(&self, caller: Caller) -> Result<Administrator, Status> {
-        // As in etcd, it is no matter if users or roles change meanwhile.
+        // As in etcd, there is no recheck if users or roles change in the meantime.
         let _permit = self.permit(&caller, Action::Administer).await?;
         Ok(Administrator(caller))
     }
 
-    /// Judges a watcher by what its client wrote: what is only set right later must not be judged as if it were right.
+    /// Checks permission for a watch on the range as the client sent it, before any later normalization.
     pub(crate) async fn judge_watch(&self, caller: &Caller, watch: Create) -> JudgedWatch {
-        // One that begins before all history is refused for that.
+        // A negative start revision is rejected later, for being compacted.
         if watch.start < 0 || !self.store().is_auth_enabled() {
             return JudgedWatch(Ok(watch));
         }
@@ -242,7 +244,7 @@ impl<B: Backend> ServerContext<B> {
         JudgedWatch(checked.map(|()| watch))
     }
 
-    /// Asks once more, when the answer is there.
+    /// Revalidates a permit once the response is ready.
     ///
     /// # Errors
     /// Users or roles have changed.
@@ -259,7 +261,8 @@ impl<B: Backend> ServerContext<B> {
         denial.why
     }
 
-    /// The entry that `caller` proposed was applied, and rejected. If a right was missing, that is counted and told; which one follows from the entry once more, by users and roles as they are now.
+    /// Counts and logs a permission failure of an entry that `caller` proposed and apply rejected. The missing
+    /// permission is found by checking the entry again against the current users and roles.
     pub(crate) fn on_rejected(&self, caller: &Caller, payload: &Bytes, why: Rejected) {
         if !refusals::is_known(why) {
             return;
@@ -267,7 +270,7 @@ impl<B: Backend> ServerContext<B> {
         let request = entry::decode(payload.clone()).expect("it was applied");
         let info = AuthInfo { username: request.header.username, revision: request.header.auth_revision };
         let checked = permit::check(&self.store().view(), &info, Action::Apply(&request.command));
-        // They may have changed.
+        // Users or roles may have changed since the entry was applied, so the check may now pass.
         let unclear = || (why == Rejected::PermissionDenied).then(|| why.into());
         if let Some(denial) = checked.err().filter(|denial| denial.why == why).or_else(unclear) {
             self.on_denial(caller, &info, &denial);
@@ -275,7 +278,7 @@ impl<B: Backend> ServerContext<B> {
     }
 }
 
-/// Whether the entry of a simple token is not applied yet, if this is one.
+/// Whether `token` is a simple token whose entry has not been applied yet.
 fn is_ahead(token: &str, applied: Index) -> bool {
     let place = token.split_once('.').and_then(|(_, place)| place.parse().ok());
     place.is_some_and(|place| applied <= Index(place))

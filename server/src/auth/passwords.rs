@@ -1,8 +1,13 @@
-//! Passwords: made into hashes, and compared with them.
+//! Password hashing and verification with bcrypt.
 //!
-//! Either costs tens of milliseconds of a processor, on purpose. So it is done by workers of its own, of which the binary runs a few on threads that give way to others, and never by whoever
-//! serves requests. Users take turns: a storm of wrong passwords for one delays only that one, and gets only processors that nobody else wants. What a password was found to be is remembered, so that a fleet that comes back at once gets in at
-//! once, and one with an old password costs nothing. Invariant: no password is kept, logged, or written anywhere; what is remembered is a digest under a key that dies with the process.
+//! bcrypt deliberately costs tens of milliseconds of CPU time, so it runs on dedicated workers and never on request
+//! tasks. The binary runs a few of these workers on low-priority threads.
+//!
+//! Users are served round-robin. A flood of wrong passwords for one user delays only that user, and gets only idle CPU
+//! time. Verification results are cached, so a fleet of clients that reconnects at once is admitted immediately, and
+//! one with a stale password costs nothing.
+//!
+//! Invariant: no password is retained, logged or persisted. The cache holds digests under a per-process key.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::{self, Debug, Formatter};
@@ -17,52 +22,53 @@ use detcd_io::limits::{PASSWORD_VERDICTS_MAX, PASSWORDS_WAITING_MAX};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{Notify, oneshot};
 
-/// Bytes beyond which bcrypt does not look.
+/// bcrypt ignores bytes beyond this length.
 const BYTES_MAX: usize = 72;
 
-/// Wrong passwords of a user, while more kept waiting, from which on they count as guesses.
+/// A user moves to the low-priority lane after this many wrong passwords, counted while the user's queue is non-empty.
 const WRONG_MAX: u32 = 2;
 
-/// While so many passwords of a user wait, nobody gets to the end of them in time. Then further guesses are refused at once, and a wrong one is followed by a rest: even idle time
-/// slows a processor that shares its core.
+/// The length of a user's queue at which new jobs would time out before they run. In the low-priority lane, further
+/// guesses are then rejected immediately, and the worker pauses after each wrong password: even idle-priority work
+/// slows a sibling hyperthread.
 const HOPELESS: usize = 256;
 const REST: Duration = Duration::from_secs(1);
 
-/// How a worker compares a password with a hash: [`verify`], on its own thread or another.
+/// The function with which a worker checks a password against a hash: [`verify`], on its own thread or another.
 pub type Verify = fn(&str, &[u8]) -> bool;
 
-/// Whether this is the password of a hash. What is no hash belongs to no password.
+/// Whether `password` matches `hash`. A malformed hash matches no password.
 #[must_use]
 pub fn verify(password: &str, hash: &[u8]) -> bool {
     bcrypt::verify(password, std::str::from_utf8(hash).unwrap_or_default()).unwrap_or(false)
 }
 
-/// Which passwords a worker takes. Each lane needs one.
+/// The queue that a worker serves. Each lane needs at least one worker.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Lane {
-    /// Nearly all.
+    /// The default lane.
     Usual,
-    /// Those of users for whom somebody tries one after the other, until none of them waits.
+    /// Users with repeated wrong passwords, until their queue is empty.
     Guesses,
 }
 
-/// Why a password was neither hashed nor compared.
+/// The reason a password was not hashed or verified.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum PasswordError {
-    /// It is longer than bcrypt looks.
+    /// The password exceeds bcrypt's length limit.
     TooLong,
-    /// Too many wait, or the member is stopping.
+    /// The queue is full, or the member is stopping.
     Busy,
 }
 
-/// Whoever needs a password worked on comes here. Clones share the queue.
+/// A handle to the bcrypt work queue. Clones share the queue.
 #[derive(Clone)]
 pub struct Passwords {
     shared: Arc<Shared>,
 }
 
 impl Debug for Passwords {
-    /// Without what waits.
+    /// Omits the queued passwords.
     fn fmt(&self, out: &mut Formatter<'_>) -> fmt::Result {
         out.debug_struct("Passwords").field("cost", &self.shared.cost).finish_non_exhaustive()
     }
@@ -70,10 +76,10 @@ impl Debug for Passwords {
 
 struct Shared {
     state: Mutex<State>,
-    /// By lane.
+    /// Wakes the workers of a lane. Indexed by lane.
     bells: [Notify; 2],
     cost: u32,
-    /// Goes into each digest.
+    /// The per-process secret that is mixed into each cache digest.
     key: [u8; 32],
 }
 
@@ -83,14 +89,14 @@ struct State {
     dice: Entropy,
 }
 
-/// What waits, by user. Each in turn gets one.
+/// Queued jobs by user, served round-robin.
 #[derive(Default)]
 struct Jobs {
     by_user: BTreeMap<String, VecDeque<Job>>,
     count: usize,
-    /// Whose turn it was, by lane.
+    /// The user served last, by lane.
     last: [String; 2],
-    /// Wrong passwords of those who wait.
+    /// The number of wrong passwords of each user with queued jobs.
     wrong: BTreeMap<String, u32>,
 }
 
@@ -106,7 +112,7 @@ enum Work {
 
 type Digest = [u8; 32];
 
-/// What comparisons came to: the younger half and the older one, which goes when the younger is full.
+/// Cached verification results in two generations. When the young one is full, it replaces the old one.
 #[derive(Default)]
 struct Verdicts {
     young: BTreeMap<Digest, bool>,
@@ -140,7 +146,7 @@ impl Jobs {
             return Err(PasswordError::Busy);
         }
         if PASSWORDS_WAITING_MAX <= self.count {
-            // A storm for one user must not keep all others out: the longest queue gives up its last place.
+            // A flood for one user must not lock out the others: evict the newest job of the longest queue.
             let own = self.by_user.get(user).map_or(0, VecDeque::len);
             let longest = self.by_user.values_mut().max_by_key(|waiting| waiting.len());
             longest.filter(|longest| own + 1 < longest.len()).ok_or(PasswordError::Busy)?.pop_back();
@@ -151,7 +157,8 @@ impl Jobs {
         Ok(())
     }
 
-    /// Whether a guess would only hold its request's memory until its client gives up. A password that waits already is no guess: a fleet has one.
+    /// Whether a guess would only hold its request's memory until the client times out. A password that is already
+    /// queued does not count as a guess, because a fleet of clients shares one.
     fn is_hopeless(&mut self, user: &str, job: &Job) -> bool {
         let is_guessed = self.lane(user) == Lane::Guesses;
         let Some(waiting) = self.by_user.get_mut(user).filter(|_| is_guessed) else { return false };
@@ -185,7 +192,8 @@ impl Jobs {
         }
     }
 
-    /// Only at the heads of the queues, where they have waited longest: in a storm this is done for each login.
+    /// Drops cancelled jobs, but only from the queue heads, which are the oldest: during a flood this runs for every
+    /// login.
     fn forget_those_who_left(&mut self) {
         for waiting in self.by_user.values_mut() {
             while waiting.pop_front_if(|job| job.is_given_up()).is_some() {}
@@ -213,7 +221,7 @@ impl Job {
 }
 
 impl Passwords {
-    /// A queue for hashes of this cost.
+    /// Creates a queue that hashes new passwords with this bcrypt cost.
     #[must_use]
     pub fn new(cost: u32, mut dice: Entropy) -> Self {
         let key = dice.bytes();
@@ -221,7 +229,7 @@ impl Passwords {
         Self { shared: Arc::new(Shared { state: Mutex::new(state), bells: Default::default(), cost, key }) }
     }
 
-    /// The hash of a new password.
+    /// Hashes a new password.
     ///
     /// # Errors
     /// [`PasswordError`].
@@ -233,14 +241,14 @@ impl Passwords {
         {
             let mut state = self.lock();
             let salt = state.dice.bytes();
-            // Nobody has an empty name.
+            // No user has an empty name, so hashing gets a queue of its own.
             state.jobs.push("", Job { password, work: Work::Hash { salt, answer } })?;
         }
         self.shared.bells[Lane::Usual as usize].notify_one();
         answered.await.map_err(|_| PasswordError::Busy)
     }
 
-    /// Whether this is the password of a user who has this hash.
+    /// Whether `password` matches `hash`. The job is queued under `user`.
     ///
     /// # Errors
     /// [`PasswordError::Busy`].
@@ -258,7 +266,7 @@ impl Passwords {
         answered.await.map_err(|_| PasswordError::Busy)
     }
 
-    /// Works off what waits in a lane, one by one, until `is_over`. It holds its thread up.
+    /// Runs the jobs of a lane sequentially until `is_over` completes. Blocks the thread while hashing.
     pub async fn work(self, lane: Lane, verify: Verify, is_over: impl Future<Output = ()>) {
         tokio::pin!(is_over);
         loop {
@@ -286,9 +294,9 @@ impl Passwords {
         }
     }
 
-    /// Answers whether a hash was spent on a wrong password.
+    /// Runs a job. Returns whether bcrypt time was spent on a wrong password.
     fn carry_out(&self, user: &str, Job { password, work }: Job, verify: Verify) -> bool {
-        // Whoever asked may have left meanwhile.
+        // The request may have been cancelled, so send errors are ignored.
         match work {
             Work::Hash { salt, answer } => {
                 let hash = bcrypt::hash_with_salt(password, self.shared.cost, salt);
@@ -297,7 +305,7 @@ impl Passwords {
                 false
             }
             Work::Compare { hash, digest, answer } => {
-                // The same may have been asked many times.
+                // The same password may have been queued many times.
                 let known = self.lock().verdicts.get(&digest);
                 let verdict = known.unwrap_or_else(|| {
                     let verdict = verify(&password, &hash);
@@ -314,7 +322,7 @@ impl Passwords {
         }
     }
 
-    /// The hash has a salt of its own, so the user need not be named.
+    /// The cache key. The hash contains a unique salt, so the user name is not needed.
     fn digest(&self, password: &str, hash: &[u8]) -> Digest {
         let mut digest = Sha256::new_with_prefix(self.shared.key);
         digest.update((hash.len() as u64).to_le_bytes());
@@ -332,7 +340,7 @@ impl Passwords {
 mod tests {
     use super::*;
 
-    /// Of `secret`, by the tool of Go's library.
+    /// The hash of `secret`, generated with Go's bcrypt library.
     const FOREIGN: &[u8] = b"$2a$04$/vOMgSh0rmQZglAbCH.qfubDVdOWPzA2fy9VMquQ10JOgf63p5S2a";
 
     fn passwords() -> Passwords {
@@ -354,7 +362,7 @@ mod tests {
         assert!(hash.starts_with("$2a$04$") && hash.len() == 60, "{hash}");
         assert_ne!(passwords.hash("secret".to_owned()).await.expect("a hash"), hash, "each has a salt of its own");
         for hash in [Bytes::from(hash), Bytes::from_static(FOREIGN)] {
-            // The second time it is remembered.
+            // The second round is served from the cache.
             for _ in 0..2 {
                 assert_eq!(passwords.is_right("u", "secret".to_owned(), hash.clone()).await, Ok(true));
                 assert_eq!(passwords.is_right("u", "Secret".to_owned(), hash.clone()).await, Ok(false));

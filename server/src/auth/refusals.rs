@@ -1,6 +1,6 @@
-//! Who did not get in, and who was not let do something: counted by cause, and told in the log without flooding it.
+//! Counts failed logins and denied requests by cause, and logs them with a rate limit.
 //!
-//! Invariant: a line has names and keys, cut short and escaped, and neither values nor passwords nor tokens.
+//! Invariant: a log line contains user names and keys, truncated and escaped, but never values, passwords or tokens.
 
 use std::any::type_name;
 use std::sync::Mutex;
@@ -14,10 +14,10 @@ use detcd_io::stats::slow::excerpt;
 
 use crate::log::repeats::Repeats;
 
-/// Different refusals that the log tells in a while: of logins, and of requests.
+/// The maximum number of distinct refusals logged per interval. Logins and requests are limited separately.
 const TOLD_MAX: usize = 32;
 
-/// Why requests are refused for want of a right, as the metric has it.
+/// The auth errors for which a request is refused, with their metric label values.
 const CAUSES: [(Rejected, &str); 5] = [
     (Rejected::PermissionDenied, "permission denied"),
     (Rejected::UserEmpty, "no user"),
@@ -26,26 +26,23 @@ const CAUSES: [(Rejected, &str); 5] = [
     (Rejected::UserNotFound, "unknown user"),
 ];
 
-/// What became of somebody who asked for a token.
+/// The outcome of an Authenticate request.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Login {
-    /// A token.
+    /// A token was issued.
     Done,
-    /// There is no such user.
     UnknownUser,
-    /// It is another password.
     WrongPassword,
-    /// The user gets in by a certificate alone.
+    /// The user has no password and can authenticate only with a certificate.
     NoPasswordUser,
-    /// The user was removed, or authentication switched off, while the password was looked at.
+    /// The user was deleted, or authentication was disabled, while the password was being verified.
     ChangedUser,
-    /// Authentication is off.
     AuthDisabled,
-    /// This member gives no tokens.
+    /// This member cannot issue tokens.
     NoTokensHere,
-    /// Too many passwords wait to be looked at.
+    /// The password queue is full.
     TooMany,
-    /// The client left before its password was looked at.
+    /// The client cancelled the request before its password was verified.
     GivenUp,
 }
 
@@ -62,7 +59,7 @@ impl Login {
         Self::GivenUp,
     ];
 
-    /// As the metric and the log have it.
+    /// The value used in the metric label and in the log.
     const fn name(self) -> &'static str {
         match self {
             Self::Done => "done",
@@ -78,7 +75,7 @@ impl Login {
     }
 }
 
-/// The refusals of one member.
+/// A member's counters and log rate limiters for logins and refused requests.
 #[derive(Debug)]
 pub struct Refusals {
     logins: [AtomicU64; Login::ALL.len()],
@@ -87,7 +84,7 @@ pub struct Refusals {
     told_requests: Mutex<Repeats<Told>>,
 }
 
-/// A refused request, as the log has it.
+/// The log fields of a denied request.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 struct Told {
     user: String,
@@ -109,18 +106,18 @@ impl Default for Refusals {
 }
 
 impl Refusals {
-    /// Logins by what became of them.
+    /// Login counts by outcome.
     pub fn logins(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let counts = Login::ALL.into_iter().zip(&self.logins);
         counts.map(|(login, count)| (login.name(), count.load(Ordering::Relaxed)))
     }
 
-    /// Refused requests by their causes.
+    /// Counts of refused requests by cause.
     pub fn requests(&self) -> impl Iterator<Item = (&'static str, u64)> {
         CAUSES.into_iter().zip(&self.requests).map(|((_, cause), count)| (cause, count.load(Ordering::Relaxed)))
     }
 
-    /// Somebody has asked for a token.
+    /// Counts a login attempt, and logs it if it failed.
     pub(crate) fn on_login(&self, user: &str, login: Login) {
         add(&self.logins[login as usize], 1);
         if login == Login::Done {
@@ -132,7 +129,8 @@ impl Refusals {
         }
     }
 
-    /// `user` was refused the `request`, which is the path of its type. Only a lack of permission is told: everything else is for the client to mend, which learns it.
+    /// Records that `user` was denied a request; `request` is its type name. Only `PermissionDenied` is logged: the
+    /// client sees the other errors and can fix them itself.
     pub(crate) fn on_denial(&self, user: &str, request: &'static str, denial: &Denial) {
         self.count(denial.why);
         if denial.why != Rejected::PermissionDenied {
@@ -155,7 +153,7 @@ impl Refusals {
         }
     }
 
-    /// A request was refused for want of a right.
+    /// Counts a request that was refused with an auth error.
     pub(crate) fn count(&self, why: Rejected) {
         if let Some(place) = CAUSES.iter().position(|(cause, _)| *cause == why) {
             add(&self.requests[place], 1);
@@ -163,20 +161,20 @@ impl Refusals {
     }
 }
 
-/// Whether a request may have been refused for this because somebody lacks a right.
+/// Whether `why` is one of the auth errors that are counted.
 pub(super) fn is_known(why: Rejected) -> bool {
     CAUSES.iter().any(|(cause, _)| *cause == why)
 }
 
-/// The path of a request's type, from which [`method`] reads its name when somebody wants to know.
+/// The type name of a request, from which [`method`] extracts the method name on demand.
 pub(super) fn path<T>() -> &'static str {
     type_name::<T>()
 }
 
-/// What is asked for, as etcd calls the request: `Put`, `AuthUserAdd`.
+/// The request's name as in etcd, such as `Put` or `AuthUserAdd`.
 fn method(path: &'static str) -> &'static str {
     let name = path.rsplit("::").next().unwrap_or(path);
-    // Of streams, the type of a message is told.
+    // For a stream, use the message type.
     let name = name.trim_end_matches('>');
     name.strip_suffix("Request").unwrap_or(name)
 }

@@ -1,7 +1,8 @@
-//! The way of a cluster to an older version: asked for, begun, given up, and what it means for the version that all members agree on.
+//! Cluster downgrade (validate, enable, cancel) and its effect on the cluster version.
 //!
-//! As in etcd: one step of a minor version at a time; the leader lowers the cluster's version once a downgrade is enabled, each store follows with the version of its
-//! layout, and a downgrade that is cancelled before the members were exchanged ends in the version that they speak.
+//! As in etcd, a downgrade goes one minor version at a time. Once it is enabled, the leader lowers the cluster version,
+//! and each member then lowers its storage version. If it is cancelled before the members are replaced, the cluster
+//! returns to the version that they run.
 
 use detcd_core::membership::{Downgrade, Membership, Version};
 use detcd_io::codec::entry::Field;
@@ -15,10 +16,10 @@ use crate::context::ServerContext;
 use crate::status::{self, Refused};
 
 impl<B: Backend> ServerContext<B> {
-    /// Whether the cluster may be downgraded to `target`. Answers its version, as the answer has it.
+    /// Checks that the cluster can be downgraded to `target`. Returns the cluster version for the response.
     ///
     /// # Errors
-    /// etcd's status.
+    /// The status that etcd returns.
     pub async fn validate_downgrade(&self, by: &Administrator, target: &str) -> Result<String, Status> {
         let target = parse(target).ok_or(Refused::DowngradeFormat)?;
         let version = self.store().membership().cluster_version().ok_or(Refused::NoClusterVersion)?;
@@ -26,10 +27,10 @@ impl<B: Backend> ServerContext<B> {
         Ok(shown(version))
     }
 
-    /// Begins a downgrade.
+    /// Enables a downgrade to `target`. Returns the cluster version for the response.
     ///
     /// # Errors
-    /// etcd's status.
+    /// The status that etcd returns.
     pub async fn enable_downgrade(&self, by: &Administrator, target: &str) -> Result<String, Status> {
         let target = parse(target).ok_or(Refused::DowngradeFormat)?;
         self.check_downgrade(by, target).await?;
@@ -38,7 +39,7 @@ impl<B: Backend> ServerContext<B> {
         Ok(self.shown_version())
     }
 
-    /// Gives a downgrade up. That there is none, or that it did not work, is no error, as in etcd.
+    /// Cancels the downgrade. As in etcd, the call succeeds even if none is in progress or cancelling fails.
     pub async fn cancel_downgrade(&self, by: &Administrator) -> String {
         if let Err(status) = self.try_cancel(by).await {
             tracing::warn!(%status, "failed to cancel downgrade");
@@ -82,8 +83,10 @@ fn may_downgrade(membership: &Membership, target: Version) -> Result<(), Refused
     if membership.downgrade().enabled { Err(Refused::DowngradeInProcess) } else { Ok(()) }
 }
 
-/// The version to set, if another one is due: the oldest that a member speaks or, on a downgrade, its target. As long as a member cannot be asked (`oldest` is none), what was
-/// decided stays; and if nothing was, the members are taken for as old as can be.
+/// Returns the new cluster version, if it should change: the lowest member version or, during a downgrade, the target.
+///
+/// While a member is unreachable (`oldest` is `None`), the current version stays. If there is none yet, the minimum
+/// version is assumed.
 #[must_use]
 pub fn version_to_set(decided: Option<Version>, oldest: Option<Version>, downgrade: &Downgrade) -> Option<Version> {
     let Some(decided) = decided else { return Some(oldest.unwrap_or(VERSION_LEAST)) };
@@ -106,17 +109,17 @@ const fn is_step_down(version: Version, target: Version) -> bool {
     target.major == version.major && target.minor + 1 == version.minor && target.patch == 0
 }
 
-/// Only the first two numbers, as a cluster's version is told.
+/// Formats a version as `major.minor`, the form in which the cluster version is reported.
 fn shown(version: Version) -> String {
     format!("{}.{}", version.major, version.minor)
 }
 
-/// A target as etcd reads it: with or without a third number, which does not count.
+/// Parses a downgrade target as etcd does: the patch number is optional and ignored.
 fn parse(text: &str) -> Option<Version> {
     semantic(text).or_else(|| semantic(&format!("{text}.0")))
 }
 
-/// `major.minor.patch[-pre-release][+metadata]`, with what the second and third are made of.
+/// Parses `major.minor.patch[-pre-release][+metadata]`. The pre-release and metadata are only validated.
 fn semantic(text: &str) -> Option<Version> {
     let is_identifier = |text: &str| text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
     let (rest, metadata) = text.split_once('+').unwrap_or((text, ""));
@@ -147,7 +150,7 @@ mod tests {
         {
             assert_eq!(parse(text), None, "{text}");
         }
-        // A pre-release hides the third number that is missing.
+        // The `.0` is appended to the pre-release, so the patch number is still missing.
         assert_eq!(parse("3.6-rc"), None);
     }
 

@@ -1,6 +1,7 @@
-//! What a member asks of another member's services beside Raft: the leader's lessor, its view of learners, and everybody's version and data.
+//! Requests to peers outside Raft: lease operations and learner promotion on the leader, versions and KV hashes.
 //!
-//! The binary asks over HTTP (`docs/protocol/http.md`), the simulator in its own way; a member that is alone asks nobody.
+//! The binary sends them over HTTP (`docs/protocol/http.md`), and the simulator has its own implementation. A
+//! single-member cluster sends none.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -11,60 +12,61 @@ use detcd_core::membership;
 use crate::cluster::promotions::NotPromotable;
 use crate::lease::LeaseSeen;
 
-/// An answer on its way.
+/// The pending response to a peer request.
 pub type Asking<T> = Pin<Box<dyn Future<Output = Result<T, ForwardError>> + Send>>;
 
-/// Why there is no answer.
+/// The reason a peer request failed.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum ForwardError {
-    /// The member was not reached, or is not the one to ask: another attempt may find the right one.
+    /// The peer was unreachable or is not the leader. A retry may reach the right member.
     Again,
-    /// The leader does not promote the learner.
+    /// The leader refused to promote the learner.
     NotPromoted(NotPromotable),
-    /// The member has no hash for what was asked, for this reason.
+    /// The peer could not compute the requested hash, for the given reason.
     NotHashed(&'static str),
 }
 
-/// What a member tells of its keys.
+/// A peer's response to a KV hash request.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct HashTold {
-    /// Their hash at the revision that was asked for.
+    /// The KV hash at the requested revision.
     pub hash: u32,
-    /// The last compaction that it takes into account; -1 if there was none.
+    /// The compaction revision that the hash is based on; -1 if there was no compaction.
     pub compacted: i64,
-    /// The newest revision that the member has.
+    /// The peer's current revision.
     pub current: i64,
 }
 
-/// The versions that a member tells of itself.
+/// The versions that a peer reports.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Versions {
-    /// Its own.
+    /// The peer's server version.
     pub server: membership::Version,
 }
 
-/// The way to other members' services. `urls` are those of the member's peers' port, each to be tried in turn.
+/// A client for the peer API of other members. `urls` are the target's peer URLs, which are tried in order.
 pub trait MemberClient: Send + Sync + 'static {
-    /// Renews a lease at its leader; answers the seconds it has, or `None` if there is no such lease.
+    /// Renews a lease on the leader. Returns its TTL in seconds, or `None` if the lease does not exist.
     fn renew_lease(&self, urls: Vec<String>, id: LeaseId) -> Asking<Option<i64>>;
 
-    /// Looks at a lease at its leader; `None` if there is no such lease.
+    /// Gets a lease's remaining TTL from the leader. Returns `None` if the lease does not exist.
     fn look_at_lease(&self, urls: Vec<String>, id: LeaseId, wants_keys: bool) -> Asking<Option<LeaseSeen>>;
 
-    /// Asks whether a member, as a leader, takes what a checkpoint stored of a lease away before it renews it. An etcd does so only with a gate that is off by default.
+    /// Whether a peer, as leader, clears a lease's checkpointed TTL before renewing it. etcd does so only with a
+    /// feature gate that is off by default.
     fn clears_checkpoints(&self, urls: Vec<String>) -> Asking<bool>;
 
-    /// Promotes a learner for whoever has this token; answers the members after it.
+    /// Promotes a learner on behalf of the client with this token. Returns the resulting member list.
     fn promote(&self, urls: Vec<String>, id: u64, token: Option<String>) -> Asking<Vec<membership::Member>>;
 
-    /// Asks for a member's version.
+    /// Gets a peer's version.
     fn versions(&self, urls: Vec<String>) -> Asking<Versions>;
 
-    /// Asks a member of this cluster for the hash of its keys at a revision.
+    /// Gets the KV hash at `revision` from a member of this cluster.
     fn hash_keys(&self, urls: Vec<String>, cluster: u64, revision: i64) -> Asking<HashTold>;
 }
 
-/// Nobody to ask.
+/// A client without peers: every request fails.
 #[derive(Clone, Copy, Debug)]
 pub struct NoMembers;
 

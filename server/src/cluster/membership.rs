@@ -1,7 +1,7 @@
-//! Changing who belongs to the cluster, and who leads it, with the checks that etcd makes before it asks the log.
+//! Membership changes and leadership transfer, with the checks that etcd makes before proposing.
 //!
-//! The log decides: apply checks each change once more. What is refused here would have been carried out and would have cost the cluster its majority, or
-//! would have hung.
+//! Apply validates each change again and has the final say. The checks here reject changes that apply would accept but
+//! that would lose quorum or hang.
 
 use std::time::Duration;
 
@@ -21,18 +21,18 @@ use crate::cluster::promotions::{NotPromotable, PromoteError};
 use crate::context::ServerContext;
 use crate::status::{self, Refused};
 
-/// How long a member must have been heard to count as connected, as in etcd.
+/// How long a peer must have been active to count as connected, as in etcd.
 const CONNECTED: Duration = Duration::from_secs(5);
-/// How much of the leader's log a learner must have before it may vote, in percent.
+/// The percentage of the leader's log that a learner must have before it can be promoted.
 const READY_PERCENT: u64 = 90;
-/// The pause between two questions to a leader that did not answer.
+/// The delay before retrying a request to the leader, or polling for a leader again.
 const AGAIN: Duration = Duration::from_millis(50);
 
 impl<B: Backend> ServerContext<B> {
-    /// Adds a member that is reached at `peer_urls`. Answers it and all members after the change.
+    /// Adds a member with these peer URLs. Returns the new member and the resulting member list.
     ///
     /// # Errors
-    /// etcd's status.
+    /// The status that etcd returns.
     pub async fn add_member(
         &self,
         caller: Caller,
@@ -51,19 +51,19 @@ impl<B: Backend> ServerContext<B> {
         Ok((added, members))
     }
 
-    /// Removes a member for good.
+    /// Removes a member permanently.
     ///
     /// # Errors
-    /// etcd's status.
+    /// The status that etcd returns.
     pub async fn remove_member(&self, by: &Administrator, id: MemberId) -> Result<Vec<membership::Member>, Status> {
         self.check_removal(id)?;
         self.change_members(by, id, Proposed::Remove).await
     }
 
-    /// Says where a member is reached from now on. Bad URLs are refused: etcd lets them through to the members, which then panic.
+    /// Updates a member's peer URLs. Invalid URLs are rejected; etcd lets them through, and its members then panic.
     ///
     /// # Errors
-    /// etcd's status.
+    /// The status that etcd returns.
     pub async fn update_member(
         &self,
         by: &Administrator,
@@ -75,10 +75,10 @@ impl<B: Backend> ServerContext<B> {
         self.change_members(by, id, Proposed::Update(&updated)).await
     }
 
-    /// Gives a learner its vote. Only the leader knows how far it has come, so it is asked.
+    /// Promotes a learner. Only the leader knows the learner's progress, so a follower forwards the request.
     ///
     /// # Errors
-    /// The leader's.
+    /// The leader's error, or a timeout.
     pub async fn promote_member(
         &self,
         by: &Administrator,
@@ -102,10 +102,10 @@ impl<B: Backend> ServerContext<B> {
         answered.unwrap_or_else(|_| Err(PromoteError::Other(Refused::Timeout.into())))
     }
 
-    /// Gives a learner its vote, if this member leads.
+    /// Promotes a learner if this member is the leader.
     ///
     /// # Errors
-    /// [`PromoteError::NotLeader`] if another one leads, or what keeps the learner from its vote.
+    /// [`PromoteError::NotLeader`] if it is not, or the reason the learner cannot be promoted.
     pub async fn promote_as_leader(
         &self,
         by: &Administrator,
@@ -131,10 +131,11 @@ impl<B: Backend> ServerContext<B> {
         self.log_change(by, id, Proposed::Promote).await.map_err(PromoteError::Other)?.map_err(PromoteError::from)
     }
 
-    /// Makes a member the leader, and waits until it is. Only the present leader does it, and what its leases have left goes with the leadership.
+    /// Transfers leadership and waits until the transferee is the leader. Only the current leader accepts this. It
+    /// first checkpoints the remaining lease TTLs, so that they survive the transfer.
     ///
     /// # Errors
-    /// etcd's status; or the member stops.
+    /// The status that etcd returns, or the member is stopping.
     pub async fn move_leader(&self, _: &Administrator, to: MemberId) -> Result<(), Status> {
         let gauges = self.driver().gauges();
         if gauges.leader() != Some(self.identity().member) {
@@ -154,7 +155,8 @@ impl<B: Backend> ServerContext<B> {
         Ok(())
     }
 
-    /// Hands leadership to the voter that is connected longest, before this member stops. Best effort, within the request timeout.
+    /// Transfers leadership to the longest-connected voter before shutdown. Best effort, bounded by the request
+    /// timeout.
     pub async fn retire(&self) {
         let own = self.identity().member;
         if self.driver().gauges().leader() != Some(own) {
@@ -175,7 +177,8 @@ impl<B: Backend> ServerContext<B> {
         }
     }
 
-    /// Waits until another member leads, or nobody has for as long as an election takes: then nobody is left to take the leadership.
+    /// Waits until another member is the leader, or there has been no leader for an election timeout. In the latter
+    /// case no member is left to take over.
     async fn deposed(&self) {
         let election = Duration::from_millis(self.store().lease_rules().pace.extension);
         let mut last = Instant::now();
@@ -190,12 +193,12 @@ impl<B: Backend> ServerContext<B> {
         }
     }
 
-    /// Who leads now, whoever was asked to.
+    /// The current leader, which may differ from the requested transferee.
     fn transferee(&self) -> Result<MemberId, Status> {
         self.driver().gauges().leader().ok_or_else(|| Refused::NoLeader.into())
     }
 
-    /// Where the leader is reached by other members; waits until there is one.
+    /// The leader's peer URLs. Waits until there is a leader.
     pub(crate) async fn leader_urls(&self) -> Vec<String> {
         loop {
             let leader = self.driver().gauges().leader();
@@ -207,7 +210,7 @@ impl<B: Backend> ServerContext<B> {
         }
     }
 
-    /// Whether the majority survives that one more member joins and does not come.
+    /// Checks that the cluster keeps quorum if a member is added but never starts.
     fn check_addition(&self, is_learner: bool) -> Result<(), Refused> {
         let now = self.store().membership();
         if !self.limits().strict_reconfig {
@@ -223,7 +226,8 @@ impl<B: Backend> ServerContext<B> {
         Ok(())
     }
 
-    /// Whether the majority survives without this member. Nobody counts on one that is down, nor on a learner.
+    /// Checks that the cluster keeps quorum without this member. A learner can always be removed, and a member that is
+    /// down needs no connectivity check.
     fn check_removal(&self, id: MemberId) -> Result<(), Refused> {
         let now = self.store().membership();
         if !self.limits().strict_reconfig || now.get(id).is_some_and(|member| member.is_learner) {
@@ -249,7 +253,7 @@ impl<B: Backend> ServerContext<B> {
         self.log_change(by, id, change).await?.map_err(|why| status::status(status::rejected(why)))
     }
 
-    /// Puts a change into the log. The inner answer is that of every member.
+    /// Proposes a membership change. The inner result comes from apply and is the same on every member.
     async fn log_change(
         &self,
         by: &Administrator,
@@ -263,7 +267,7 @@ impl<B: Backend> ServerContext<B> {
         }))
     }
 
-    /// How many of these members, this one included, have been connected long enough to count on.
+    /// The number of `members`, including this one, that have been connected long enough to count as healthy.
     fn connected(&self, members: &[MemberId]) -> usize {
         let long_ago = |since: Instant| CONNECTED < since.elapsed();
         let counts = |id: &&MemberId| {
@@ -291,13 +295,14 @@ pub(crate) fn voters(membership: &Membership) -> Vec<MemberId> {
     membership.iter().filter(|member| !member.is_learner).map(|member| member.id).collect()
 }
 
-/// Voters that have published a name, without `but`, and all voters without it.
+/// Returns the number of started voters (those that have published a name) and of all voters, both without `but`.
 fn started(membership: &Membership, but: Option<MemberId>) -> (usize, usize) {
     let voters = || membership.iter().filter(|member| !member.is_learner && Some(member.id) != but);
     (voters().filter(|member| !member.name.is_empty()).count(), voters().count())
 }
 
-/// Whether the started voters stay a majority if one more joins. The second member of a cluster of one may always come, to restore its data.
+/// Whether the started voters still form a quorum after a voter is added. A single-member cluster may always add a
+/// second member, for restoring its data.
 fn may_add_voter(membership: &Membership) -> bool {
     let (started, voters) = started(membership, None);
     (started, voters) == (1, 1) || quorum(voters + 1) <= started
@@ -310,7 +315,7 @@ fn may_remove_voter(membership: &Membership, id: MemberId) -> bool {
 
 fn may_promote(membership: &Membership) -> bool {
     let (started, voters) = started(membership, None);
-    // The one to be promoted counts as started.
+    // The learner being promoted counts as started.
     quorum(voters + 1) <= started + 1
 }
 
@@ -318,7 +323,7 @@ fn may_promote(membership: &Membership) -> bool {
 mod tests {
     use super::*;
 
-    /// Voters by whether they have started.
+    /// A membership with one voter per element; `true` means that the voter has started.
     fn cluster(voters: &[bool]) -> Membership {
         let member = |(id, &is_started): (usize, &bool)| membership::Member {
             id: MemberId(id as u64 + 1),

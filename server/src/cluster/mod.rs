@@ -1,4 +1,4 @@
-//! The cluster as clients and operators change it: members, leaders, versions, and what members tell of themselves.
+//! Cluster administration: membership, leadership, versions, and publishing member attributes.
 
 pub mod downgrade;
 pub mod election;

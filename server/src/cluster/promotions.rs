@@ -1,4 +1,4 @@
-//! What keeps a learner from its vote, and promotions that were decided here, counted for those who watch.
+//! Learner promotion errors, and promotion counters for metrics.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -8,27 +8,26 @@ use tonic::Status;
 
 use crate::status::{self, Refused};
 
-/// What is wrong with a learner that shall vote. A leader says it to the members that asked it.
+/// The reason a learner cannot be promoted. The leader returns it to the member that forwarded the request.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum NotPromotable {
-    /// There is no such member.
     NotFound,
-    /// It votes already.
+    /// The member is already a voter.
     NotLearner,
-    /// It is too far behind the leader.
+    /// The learner is too far behind the leader.
     NotReady,
 }
 
-/// Why a learner was not promoted.
+/// The reason a promotion failed.
 #[derive(Clone, Debug)]
 pub enum PromoteError {
-    /// Another member leads, and is to be asked.
+    /// This member is not the leader; the request must be forwarded.
     NotLeader,
-    /// It is the learner's affair.
+    /// The target member is not promotable.
     Learner(NotPromotable),
-    /// Too few members have started for one more voter.
+    /// Too few members have started to add a voter.
     NotEnoughStarted,
-    /// There was no answer, or one that is not about promotions.
+    /// The request got no response, or failed for a reason unrelated to promotion.
     Other(Status),
 }
 
@@ -63,15 +62,15 @@ impl From<PromoteError> for Status {
     }
 }
 
-/// How many went well, and how many did not, by etcd's own words.
+/// The number of successes, and the number of failures by etcd's error text.
 type Told = (u64, BTreeMap<&'static str, u64>);
 
-/// The counts.
+/// Counters of the promotions that this member handled as leader.
 #[derive(Debug, Default)]
 pub struct Promotions(Mutex<Told>);
 
 impl Promotions {
-    /// What it came to. That another member leads is nobody's failure.
+    /// Counts the result of a promotion. `NotLeader` does not count as a failure.
     pub fn count<T>(&self, outcome: &Result<T, PromoteError>) {
         let mut told = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match outcome {
@@ -84,14 +83,14 @@ impl Promotions {
         }
     }
 
-    /// How many there were.
+    /// Returns a copy of the counters.
     #[must_use]
     pub fn read(&self) -> Told {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
-/// The reason as a label: a closed set, in the words that etcd has inside.
+/// The metric label for a failure: one of a fixed set of etcd's internal error texts.
 const fn reason(why: &PromoteError) -> Option<&'static str> {
     match why {
         PromoteError::NotLeader => None,

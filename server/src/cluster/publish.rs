@@ -1,7 +1,8 @@
-//! What a member tells its cluster after a start: its name and client URLs, and, once, the cluster's version.
+//! Publishes a member's attributes (name and client URLs) after a start, and maintains the cluster version.
 //!
-//! Both go through the log like any request, in etcd's order. Clients are served only after the attributes are applied,
-//! unless a full disk prevents that. A member's first start also waits for the version and for its peers.
+//! Both go through Raft like any request, in the same order as in etcd. Clients are served only after the attributes
+//! are applied, unless a full disk prevents that. A member's first start also waits for the cluster version and for its
+//! peers.
 
 use std::time::Duration;
 
@@ -15,22 +16,21 @@ use crate::cluster::downgrade;
 use crate::context::ServerContext;
 use crate::log::repeats::Repeats;
 
-/// The version that a cluster of such members agrees on.
+/// The cluster version when all members run this release.
 pub const CLUSTER_VERSION: Version = Version::new(3, 7, 0);
 
-/// What a cluster whose members cannot be asked is taken for, as by etcd.
+/// The cluster version assumed while member versions are unknown, as in etcd.
 pub const VERSION_LEAST: Version = Version::new(3, 0, 0);
 
-/// The pause between two looks at the members' versions, as in etcd.
+/// The interval between checks of the members' versions, as in etcd.
 const VERSION_PAUSE: Duration = Duration::from_secs(4);
 
-/// The pause between two attempts.
 const AGAIN: Duration = Duration::from_millis(100);
 
-/// Different reasons for which attempts fail that the log tells in a while.
+/// The maximum number of distinct failure reasons logged per interval.
 const REASONS_MAX: usize = 8;
 
-/// The pause between two looks for the first leader, for which the member's clients wait.
+/// The interval at which to poll for the first leader. Short, because clients are not served until there is one.
 const LEADER_POLL: Duration = Duration::from_millis(10);
 
 /// Short, because every first start waits for it.
@@ -84,7 +84,7 @@ async fn publish_unless_full<B: Backend>(member: &ServerContext<B>, client_urls:
     });
 }
 
-/// Returns once a member that has served before cannot write entries, and has caught up as far as it can.
+/// Returns once a previously published member cannot write entries, and has caught up as far as it can.
 async fn blocked_by_full_disk<B: Backend>(member: &ServerContext<B>) {
     let gauges = member.driver().gauges();
     loop {
@@ -108,7 +108,7 @@ async fn blocked_by_full_disk<B: Backend>(member: &ServerContext<B>) {
     }
 }
 
-/// Publishes until it is applied.
+/// Proposes this member's attributes until they are applied.
 async fn publish_attributes<B: Backend>(member: &ServerContext<B>, client_urls: &[String]) {
     let attributes =
         membershippb::Attributes { name: member.identity().name.clone(), client_urls: client_urls.to_vec() };
@@ -120,15 +120,15 @@ async fn publish_attributes<B: Backend>(member: &ServerContext<B>, client_urls: 
         tokio::select! {
             biased;
             () = until_applied(member, Field::ClusterMemberAttrSet, &set) => break,
-            // Its entry may be in that store, and then is never applied here.
+            // The installed snapshot may contain the entry, which is then never applied on this member.
             () = member.store().next_installed() => {}
         }
     }
     tracing::info!("local-member-id" = %member.identity().member, "published local member to cluster through raft");
 }
 
-/// Keeps the cluster's version at what its oldest member speaks, while this member leads: at once where there is nobody to ask, otherwise every few seconds, as etcd does.
-/// Ends with the member.
+/// While this member is the leader, keeps the cluster version at the lowest member version. Checks every few seconds,
+/// as etcd does, and more often until a version is set. Returns when the member stops.
 pub async fn decide_versions<B: Backend>(member: &ServerContext<B>) {
     let driver = member.driver();
     while !driver.is_closed() {
@@ -154,7 +154,7 @@ pub async fn decide_versions<B: Backend>(member: &ServerContext<B>) {
     }
 }
 
-/// The version to set, if another one is due, after everybody was asked.
+/// Queries every peer's version, and returns the new cluster version if it should change.
 async fn version_to_set<B: Backend>(member: &ServerContext<B>) -> Option<Version> {
     let membership = member.store().membership();
     let mut oldest = Some(CLUSTER_VERSION);
@@ -167,7 +167,7 @@ async fn version_to_set<B: Backend>(member: &ServerContext<B>) -> Option<Version
 }
 
 async fn until_applied<B: Backend>(member: &ServerContext<B>, field: Field, message: &impl prost::Message) {
-    // Requests look less often.
+    // `propose` also waits for a leader, but polls less often.
     while member.driver().gauges().leader().is_none() {
         tokio::time::sleep(LEADER_POLL).await;
     }

@@ -1,6 +1,7 @@
-//! From checked values to the configuration, and the last word on what is not offered.
+//! Converts validated flag values into a configuration, and rejects unsupported options.
 //!
-//! Invariant: whatever a flag asks for is in the [`Config`], or is named in a warning or an error. Nothing is taken and then forgotten.
+//! Invariant: every flag either takes effect in the [`Config`] or is named in a warning or an error. No flag is
+//! silently ignored.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -30,10 +31,10 @@ use crate::flags::value::is_default;
 use crate::log::{Line, Severity};
 use crate::watch;
 
-/// Builds the configuration from values that [`super::validate::validate`] has accepted; `open` reads a file.
+/// Builds the configuration from values that [`super::validate::validate`] has accepted. `open` reads a file.
 ///
 /// # Errors
-/// Something that is not offered.
+/// An option is not supported.
 pub fn build(
     settings: &Settings,
     open: impl Fn(&Path) -> io::Result<Vec<u8>>,
@@ -103,11 +104,11 @@ pub fn build(
     })
 }
 
-/// The longest request that can be asked for: with what is around it, it fits into one message between members.
+/// The upper bound for `--max-request-bytes`. With its envelope, such a request still fits into one peer message.
 const REQUEST_BYTES_MAX: u64 = 66_000_000;
 const _: () = assert!(REQUEST_BYTES_MAX + (1 << 20) < peer::limits::FRAME_BYTES_MAX as u64);
 
-/// The quota if none was set.
+/// The backend quota if `--quota-backend-bytes` is 0.
 const QUOTA_BYTES: i64 = 2 * 1024 * 1024 * 1024;
 
 fn warn_of_no_effect(settings: &Settings, lines: &mut Vec<Line>) {
@@ -121,7 +122,7 @@ fn warn_of_no_effect(settings: &Settings, lines: &mut Vec<Line>) {
 fn asked(settings: &Settings, advertise_peer_urls: Vec<Url>) -> StartOptions {
     let name = settings.text("name").to_owned();
     let mut initial_cluster = settings.text("initial-cluster").to_owned();
-    // Only the name was said: the cluster is this member.
+    // Only `--name` was given, so the cluster consists of this member alone.
     if name != "default" && initial_cluster == DEFAULT_CLUSTER {
         let called = if name.is_empty() { "default" } else { name.as_str() };
         initial_cluster = cluster_of_one(called, &advertise_peer_urls);
@@ -181,19 +182,20 @@ fn raft(settings: &Settings) -> Raft {
     }
 }
 
-/// The time in a flag; less than nothing is nothing.
+/// The value of a duration flag. Negative values become zero.
 pub(super) fn duration(settings: &Settings, name: &str) -> Duration {
     Duration::from_nanos(u64::try_from(settings.nanos(name)).unwrap_or(0))
 }
 
-/// The address of a gRPC server in a flag. `is_secure` counts where it has no scheme.
+/// Parses a gRPC server address from a flag. `is_secure` selects the scheme if the address has none.
 pub(super) fn endpoint(flag: &'static str, text: &str, is_secure: bool) -> Result<Url, Invalid> {
     let text = text.trim().trim_end_matches('/');
     let (scheme, place) = text.split_once("://").unwrap_or((if is_secure { "https" } else { "http" }, text));
     Url::parse(&format!("{scheme}://{place}")).map_err(|fault| Invalid::Endpoint(flag, fault.to_string()))
 }
 
-/// If either time is zero, both are gRPC's own, as in etcd, and so is that of clients.
+/// As in etcd, gRPC's defaults apply to both the interval and the timeout if either is zero, and to a zero minimum
+/// client interval.
 fn keepalive(settings: &Settings) -> Keepalive {
     let interval = duration(settings, "grpc-keepalive-interval");
     let timeout = duration(settings, "grpc-keepalive-timeout");
@@ -202,7 +204,7 @@ fn keepalive(settings: &Settings) -> Keepalive {
     if interval.is_zero() || timeout.is_zero() {
         return Keepalive { interval: Duration::from_hours(2), timeout: Duration::from_secs(20), client_interval };
     }
-    // gRPC pings once a second at most.
+    // gRPC pings at most once per second.
     Keepalive { interval: interval.max(Duration::from_secs(1)), timeout, client_interval }
 }
 
@@ -211,7 +213,7 @@ fn warnings(settings: &Settings) -> Warnings {
         0 => Duration::from_millis(300),
         _ => duration(settings, "warning-unary-request-duration"),
     };
-    // Anything else is basic, as in etcd.
+    // As in etcd, any other value means `basic`.
     let extensive_metrics = settings.text("metrics") == "extensive";
     Warnings { apply: duration(settings, "warning-apply-duration"), unary_request, extensive_metrics }
 }
@@ -236,7 +238,7 @@ fn store(settings: &Settings, memory: &Shares) -> Result<Store, Refused> {
     })
 }
 
-/// Zero, and what is less, means the default.
+/// Zero and negative values select the defaults.
 fn sweeps(settings: &Settings) -> CompactionPace {
     let rows = usize::try_from(settings.signed("compaction-batch-limit")).unwrap_or(0);
     let pause = u64::try_from(settings.nanos("compaction-sleep-interval")).unwrap_or(0);
@@ -246,7 +248,7 @@ fn sweeps(settings: &Settings) -> CompactionPace {
     }
 }
 
-/// The time between two reports of progress if nothing else is asked for, and the shortest.
+/// The default and the minimum interval between watch progress notifications.
 const PROGRESS_INTERVAL: Duration = Duration::from_mins(10);
 const PROGRESS_INTERVAL_LEAST: Duration = Duration::from_millis(100);
 

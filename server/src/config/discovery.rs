@@ -1,4 +1,4 @@
-//! What the `--discovery-…` flags ask for: where a member that has never run finds the other founders.
+//! The `--discovery-*` flags: how a new member finds the other initial members.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -13,58 +13,53 @@ use super::validate::{DEFAULT_CLUSTER, Invalid};
 use crate::flags::settings::Settings;
 use crate::log::{Line, Severity};
 
-/// What takes the place of `--initial-cluster`.
+/// The discovery mechanism that replaces `--initial-cluster`.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Discovery {
-    /// SRV records.
+    /// DNS SRV records.
     Dns {
-        /// Whose.
+        /// The domain to query.
         domain: String,
-        /// Tells several clusters of the domain apart; may be empty.
+        /// Distinguishes several clusters in one domain; may be empty.
         suffix: String,
     },
-    /// Keys in another cluster.
+    /// Keys in another etcd cluster.
     Service(Box<Service>),
 }
 
-/// Another cluster, at which founders register.
+/// A discovery service: another cluster with which the initial members register.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Service {
-    /// Its members.
     pub endpoints: Vec<Url>,
-    /// Names the cluster that is founded.
+    /// Identifies the cluster being bootstrapped.
     pub token: String,
-    /// How long it may take.
     pub timeouts: Timeouts,
-    /// What it is shown.
+    /// The client certificate presented to the service.
     pub identity: Option<KeyFiles>,
-    /// Who signs its certificates; `None`: those whom the system trusts.
+    /// The CA file for verifying the service. With `None`, the system roots are used.
     pub trusted: Option<PathBuf>,
-    /// Whether any certificate will do.
+    /// Whether the service's certificate is accepted without verification.
     pub skips_verification: bool,
-    /// As whom it is asked.
+    /// The user to authenticate as.
     pub login: Option<Login>,
 }
 
-/// Of the talk with a discovery service; `None` for no limit, or no pings.
+/// Timeouts for the connection to a discovery service. `None` disables a timeout or the pings, except that `dial` falls
+/// back to a default.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Timeouts {
-    /// For a connection.
     pub dial: Option<Duration>,
-    /// For an answer.
     pub request: Option<Duration>,
-    /// The silence before a ping.
+    /// The idle time before a keepalive ping.
     pub keepalive_time: Option<Duration>,
-    /// For the answer to a ping.
+    /// How long to wait for the ping response.
     pub keepalive_timeout: Option<Duration>,
 }
 
-/// A user of a discovery service.
+/// The credentials for a discovery service.
 #[derive(Clone, Eq, PartialEq)]
 pub struct Login {
-    /// The name.
     pub name: String,
-    /// The password.
     pub password: String,
 }
 
@@ -81,7 +76,7 @@ pub(super) fn build(settings: &Settings, lines: &mut Vec<Line>) -> Result<Option
     }
     let has_service = !settings.texts("discovery-endpoints").is_empty();
     if !suffix.is_empty() {
-        // Each of the members would found a cluster of its own.
+        // Otherwise every member would bootstrap its own single-member cluster.
         if !has_service && settings.text("initial-cluster") == DEFAULT_CLUSTER {
             return Err(Invalid::DiscoveryDomain);
         }

@@ -1,6 +1,6 @@
-//! What feature gates, and the flags that belong to them, come to.
+//! Resolves feature gates and their related flags.
 //!
-//! Invariant: a gate does what it does in etcd, or a warning says why it has no effect.
+//! Invariant: a gate has the same effect as in etcd, or a warning explains why it has none.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,50 +17,50 @@ use crate::flags::settings::Settings;
 use crate::flags::value::format_duration;
 use crate::log::{Line, Severity};
 
-/// What is on.
+/// The enabled features.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Features {
-    /// Each gate by its name, for those who watch.
+    /// The state of every gate by name, for metrics.
     pub gates: BTreeMap<&'static str, bool>,
-    /// Whether a member compares its data with the others' before it starts.
+    /// Whether a member compares its data with its peers' before it starts (`InitialCorruptCheck`).
     pub compares_at_start: bool,
-    /// The time between two comparisons of all members' data.
+    /// The interval between full corruption checks; `None` disables them.
     pub compares_data: Option<Duration>,
-    /// The time between two comparisons of what members' compactions have counted.
+    /// The interval between compaction hash checks; `None` disables them.
     pub compares_compactions: Option<Duration>,
-    /// Whether the health service says that clients are not served while the store is defragmented.
+    /// Whether the gRPC health service reports `NOT_SERVING` during defragmentation.
     pub steps_aside_to_defragment: bool,
-    /// Whether leases may still be revoked where other requests are too many.
+    /// Whether lease revocations are still accepted when other requests are rejected for overload.
     pub revokes_first: bool,
     /// Whether etcd would serve `/debug/pprof/`.
     pub has_profiler_paths: bool,
-    /// Where spans go, if anywhere.
+    /// `None` if tracing is disabled.
     pub tracing: Option<Tracing>,
 }
 
-/// Distributed tracing.
+/// Distributed tracing settings.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Tracing {
-    /// Who takes the spans.
+    /// The OTLP collector that receives the spans.
     pub collector: Url,
-    /// What they call the cluster.
+    /// The `service.name` of the spans.
     pub service: String,
-    /// What they call this member; may be empty.
+    /// The `service.instance.id` of the spans; may be empty.
     pub instance: String,
-    /// Requests that are traced where their client does not say.
+    /// The sampling rate for requests whose client made no sampling decision.
     pub per_million: u64,
 }
 
-/// Gates that cannot be switched off, and why.
+/// Gates that cannot be disabled, with the reason.
 const ALWAYS_ON: &[(&str, &str)] = &[
     ("FastLeaseKeepAlive", "a renewal waits for the log only where its lease is not known yet"),
     ("TxnModeWriteWithSharedBuffer", "no transaction copies a buffer for its reads"),
 ];
 
-/// Takes what was said of gates.
+/// Resolves the feature gates.
 ///
 /// # Errors
-/// A time below zero, or a gate without effect with `--strict`.
+/// An interval is negative, or `--strict` is set and a gate has no effect.
 pub(super) fn build(settings: &Settings, lines: &mut Vec<Line>) -> Result<Features, Refused> {
     let gates = gates::resolve(settings.gates());
     for (gate, reason) in ALWAYS_ON.iter().filter(|(gate, _)| !gates[gate]) {
@@ -84,7 +84,8 @@ pub(super) fn build(settings: &Settings, lines: &mut Vec<Line>) -> Result<Featur
     })
 }
 
-/// From where this member calls others: the first address that it tells them, if the gate `SetMemberLocalAddr` asks for it.
+/// The source address for peer connections if the `SetMemberLocalAddr` gate is on: the first advertised IP address that
+/// is neither loopback nor unspecified.
 pub(super) fn local_address(settings: &Settings, advertised: &[Url], lines: &mut Vec<Line>) -> Option<IpAddr> {
     if !gates::resolve(settings.gates())["SetMemberLocalAddr"] {
         return None;

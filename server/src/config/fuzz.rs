@@ -1,9 +1,13 @@
-//! What the fuzzer calls, and the stable tests too: any text as a command line, an environment and a configuration file.
+//! The configuration fuzz target, also run by regular tests: any text as a command line, environment and config file.
 //!
-//! The invariants it checks, whatever the text: reading ends, without a panic, in a request or a typed refusal that says something and ends the process with 1 or 2; the same again is read
-//! the same; where there is a file, nothing else counts; and what the flags ask for comes to the same when it is said again by flags, by variables, or in a file.
+//! It checks these invariants for every input:
+//! - Reading terminates without a panic, in a request or in a typed error with a message and exit code 1 or 2.
+//! - Reading is deterministic.
+//! - With a config file, flags and environment variables are ignored.
+//! - The same settings give the same result as flags, as environment variables and as a file.
 //!
-//! The text: a line that begins with `-` is a word of the command line, one with `=` in it a variable, any other a word, up to a line `---`. What is behind that is the file, whatever its name.
+//! Input format: up to a line `---`, a line that contains `=` and does not start with `-` is an environment variable,
+//! and any other line is an argument. The rest is the content of the config file, whatever its path.
 
 use std::fmt::Write as _;
 use std::io;
@@ -19,10 +23,10 @@ use crate::flags::settings::{Settings, Source};
 use crate::flags::table::{Flag, Kind};
 use crate::flags::value::Value;
 
-/// Between the words and the file.
+/// Separates the arguments from the config file.
 const FILE_FOLLOWS: &str = "---";
 
-/// What an operator said.
+/// The three configuration sources.
 #[derive(Debug, Default)]
 struct FuzzInput {
     words: Vec<String>,
@@ -30,10 +34,10 @@ struct FuzzInput {
     file: Vec<u8>,
 }
 
-/// Reads the text.
+/// Reads a fuzz input as a configuration and checks the invariants.
 ///
 /// # Panics
-/// If one of the promises above is broken: then there is a bug.
+/// An invariant from the module documentation is violated, which is a bug.
 #[must_use]
 pub fn ask(input: &[u8]) -> Outcome {
     let said = parse(input);
@@ -72,7 +76,7 @@ fn parse(input: &[u8]) -> FuzzInput {
 impl FuzzInput {
     fn read(&self) -> Outcome {
         read(&self.words, &self.variables, |path| {
-            // A name that no system takes.
+            // No OS accepts a path that contains NUL.
             if path.as_os_str().as_encoded_bytes().contains(&0) {
                 return Err(io::ErrorKind::InvalidInput.into());
             }
@@ -81,7 +85,7 @@ impl FuzzInput {
     }
 }
 
-/// What holds for every configuration.
+/// Checks the invariants of a valid configuration.
 fn check(config: &Config) {
     let urls = &config.urls;
     let listen = [&urls.listen_peer, &urls.listen_client, &urls.listen_client_http, &urls.listen_metrics];
@@ -101,7 +105,7 @@ fn check_refusal(refused: &Refused) {
     assert!(report.stderr.is_empty() || report.stderr.ends_with('\n'));
 }
 
-/// Where there is a file, the command line and the environment have no effect.
+/// With a config file, the command line and the environment have no effect.
 fn check_file_alone(said: &FuzzInput, outcome: &Outcome) {
     let mut typed = Settings::default();
     let Ok(Invocation::Start { left_over: None }) = command_line::read(&said.words, &mut typed) else { return };
@@ -117,7 +121,7 @@ fn check_file_alone(said: &FuzzInput, outcome: &Outcome) {
     }
 }
 
-/// What the flags ask for, said again by each source.
+/// Checks that the flag values give the same result through each source.
 fn check_roads(words: &[String]) {
     let mut typed = Settings::default();
     let Ok(Invocation::Start { left_over: None }) = command_line::read(words, &mut typed) else { return };
@@ -129,7 +133,7 @@ fn check_roads(words: &[String]) {
     let set = || set().filter(|(flag, _)| !matches!(flag.name, "version" | "config-file"));
     let nothing = |_: &Path| Err(io::ErrorKind::NotFound.into());
     let first = read(words, &[], nothing).result;
-    // An empty text says nothing, but a list may hold one, and the cluster's token be one.
+    // An empty value means unset, so it cannot be passed again. A list element or the cluster token can still be empty.
     if set().any(|(_, value)| {
         text(value).is_empty() || matches!(value, Value::Texts(texts) if texts.iter().any(String::is_empty))
     }) {
@@ -146,12 +150,12 @@ fn check_roads(words: &[String]) {
     }
 }
 
-/// Rules of etcd that ask what was typed.
+/// Whether the error comes from an etcd rule that depends on which flags were set explicitly.
 const fn is_of_one_road(result: &Result<Request, Refused>) -> bool {
     matches!(result, Err(Refused::Invalid(Invalid::AdvertiseClientUnset | Invalid::BootstrapConflict)))
 }
 
-/// A value as it may be typed.
+/// Formats a value as a flag argument.
 fn text(value: &Value) -> String {
     match value {
         Value::Text(text) => text.clone(),
@@ -169,7 +173,7 @@ fn text(value: &Value) -> String {
     }
 }
 
-/// A file that sets these. JSON is YAML, too.
+/// A config file with these values, written as JSON, which is valid YAML.
 fn file<'a>(set: impl Iterator<Item = (&'static Flag, &'a Value)>) -> String {
     let mut root = Map::new();
     for (flag, value) in set {
@@ -193,7 +197,7 @@ fn file<'a>(set: impl Iterator<Item = (&'static Flag, &'a Value)>) -> String {
         });
         section.insert(name.to_owned(), json);
     }
-    // A file may hold control characters only in this form.
+    // A config file may contain control characters only as escapes.
     let escaped = |letter: char| match letter.is_control() {
         true => format!("\\u{:04x}", u32::from(letter)),
         false => letter.to_string(),

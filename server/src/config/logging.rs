@@ -1,6 +1,7 @@
-//! What the `--log-…` flags ask for together.
+//! Validates the `--log-*` flags and builds the logging configuration.
 //!
-//! Invariant: [`check`] answers in etcd's order and words; [`build`] is only asked for what it has let pass.
+//! Invariant: [`check`] reports errors in etcd's order and with etcd's texts. [`build`] is called only after it has
+//! passed.
 
 use std::ffi::OsStr;
 use std::path::PathBuf;
@@ -12,10 +13,10 @@ use super::{Logging, Refused};
 use crate::flags::settings::Settings;
 use crate::log::{Format, Line, Output, Rotation, Severity};
 
-/// Applies etcd's rules.
+/// Applies etcd's validation rules.
 ///
 /// # Errors
-/// The first rule that is broken.
+/// The first rule that is violated.
 pub fn check(settings: &Settings) -> Result<(), Invalid> {
     match settings.text("logger") {
         "zap" => {}
@@ -46,10 +47,10 @@ pub fn check(settings: &Settings) -> Result<(), Invalid> {
     }
 }
 
-/// Where log lines go, and which.
+/// Builds the log level, format and outputs.
 ///
 /// # Errors
-/// A level or a rotation that is none.
+/// The level or the rotation config is invalid.
 pub fn build(settings: &Settings, lines: &mut Vec<Line>) -> Result<Logging, Refused> {
     let level = settings.text("log-level");
     let threshold = Severity::parse(level).ok_or_else(|| Invalid::LogLevel(level.to_owned()))?;
@@ -68,7 +69,7 @@ pub fn build(settings: &Settings, lines: &mut Vec<Line>) -> Result<Logging, Refu
     Ok(Logging { threshold, format, outputs })
 }
 
-/// Reads `--log-rotation-config-json`. Its keys may be in any letter case, and all of them may be missing.
+/// Parses `--log-rotation-config-json`. Keys are case-insensitive and optional.
 fn rotation(text: &str, lines: &mut Vec<Line>) -> Result<Rotation, Invalid> {
     let invalid = |kind, cause: String| Invalid::LogRotationConfig { kind, cause };
     let json: Value = serde_json::from_str(text).map_err(|error| invalid("improperly formatted", error.to_string()))?;
@@ -77,7 +78,7 @@ fn rotation(text: &str, lines: &mut Vec<Line>) -> Result<Rotation, Invalid> {
     };
     let (mut megabytes, mut days_max, mut files_max, mut compress) = (0, 0, 0, false);
     for (key, value) in &keys {
-        // As in etcd, less than nothing is nothing.
+        // As in etcd, negative values count as zero.
         let number = || value.as_i64().map(|number| u64::try_from(number).unwrap_or(0));
         let is_taken = match key.to_ascii_lowercase().as_str() {
             "maxsize" => number().map(|number| megabytes = number).is_some(),

@@ -1,6 +1,6 @@
-//! `--memory-budget`: its value, or half of the memory that the process may use.
+//! Resolves `--memory-budget`, which defaults to half of the memory available to the process.
 //!
-//! The other half is for the key index, the allocator's slack and the page cache of the store.
+//! The other half is for the key index, allocator overhead and the store's page cache.
 
 use std::io;
 use std::path::Path;
@@ -12,7 +12,7 @@ use crate::flags::settings::Settings;
 use crate::log::{Line, Severity};
 use crate::size;
 
-/// Divides the configured budget; `open` reads a file.
+/// Divides the budget among its consumers. `open` reads a file.
 pub(super) fn build(
     settings: &Settings,
     open: impl Fn(&Path) -> io::Result<Vec<u8>>,

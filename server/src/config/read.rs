@@ -1,7 +1,9 @@
-//! The whole way from a command line and an environment to a configuration.
+//! Reads a configuration from the command line, the environment and the config file.
 //!
-//! Invariant: this is the only place that knows the order of the sources – help, leftovers, version, then either the configuration file alone
-//! or the environment under the command line – and it reads nothing but what it is given.
+//! Only this module knows the order of precedence: help, stray arguments, version, and then either the config file
+//! alone or the command line merged with the environment.
+//!
+//! Invariant: it reads only the inputs that are passed to it.
 
 use std::ffi::OsString;
 use std::io;
@@ -17,7 +19,7 @@ use crate::flags::settings::{Settings, Source};
 use crate::flags::{environment, file};
 use crate::log::{Line, Severity};
 
-/// Reads the configuration. `words` is the command line without the program's name, `open` reads a file.
+/// Reads the configuration. `words` is the command line without the program name, and `open` reads a file.
 pub fn read_bytes(
     words: &[OsString],
     variables: impl Iterator<Item = (OsString, OsString)>,
@@ -68,7 +70,8 @@ fn request(
     Ok(Request::Start(Box::new(config)))
 }
 
-/// A variable without etcd's prefix and not a flag, so that etcd starts with the same command line and environment.
+/// Reads `DETCD_EXPORT_ON_STOP`. It is not a flag and has no `ETCD_` prefix, so that etcd can start with the same
+/// command line and environment.
 fn exports_on_stop(variables: &[(String, OsString)]) -> Result<bool, Invalid> {
     let Some((_, value)) = variables.iter().find(|(name, _)| name == "DETCD_EXPORT_ON_STOP") else { return Ok(false) };
     match value.to_string_lossy().trim().to_ascii_lowercase().as_str() {

@@ -1,4 +1,4 @@
-//! Sources × outcome, one row each: what a command line, an environment and a file come down to.
+//! Table-driven tests of how a command line, an environment and a config file resolve to a configuration or an error.
 
 use std::path::PathBuf;
 
@@ -9,7 +9,8 @@ use crate::config::Config;
 use crate::flags::table::FLAGS;
 use crate::log::{Format, Output};
 
-/// Words with blanks between them; `NAME=value` with blanks between them; the file's text, if `--config-file=f` asks for it.
+/// Reads a configuration. Arguments and `NAME=value` variables are space-separated; `text` is the content of the file
+/// `f`.
 fn outcome(words: &str, variables: &str, text: &str) -> Outcome {
     let words: Vec<String> = words.split_whitespace().map(str::to_owned).collect();
     let variables: Vec<(String, String)> = variables
@@ -595,7 +596,7 @@ fn refusals_are_reported_the_way_etcd_ends() {
     assert_eq!((shadowed.lines[0].severity, shadowed.exit_code), (Severity::Fatal, 1));
 }
 
-/// Templates write an empty text for what they do not use.
+/// Templates emit an empty string for options that they do not use.
 #[test]
 fn an_empty_text_sets_no_flag_at_all() {
     let plain = outcome("--name a", "", "");
@@ -617,7 +618,7 @@ fn an_empty_text_sets_no_flag_at_all() {
     }
     let set_before = outcome("--name b --wal-dir=/w --name= --wal-dir= --log-level=", "", "");
     assert_eq!(config(&set_before), config(&outcome("", "", "")), "what is empty takes back what was said before");
-    // The cluster's identity comes from it, and etcd takes the empty one, too.
+    // The cluster ID is derived from the token, and etcd accepts an empty one too.
     for token in
         [outcome("--initial-cluster-token=", "", ""), outcome("--config-file=f", "", "initial-cluster-token: ''")]
     {

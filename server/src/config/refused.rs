@@ -1,6 +1,7 @@
-//! A configuration that is refused, and how the process ends then.
+//! Configuration errors, and the output and exit code for each.
 //!
-//! Invariant: nothing was touched. Exit codes are etcd's: 2 for what its flag parser (or its logger, which panics) refuses, 1 for the rest.
+//! Invariant: nothing has been modified when one of these is reported. Exit codes match etcd's: 2 for errors from its
+//! flag parser or its logger (which panics), and 1 for the rest.
 
 use crate::config::validate::Invalid;
 use crate::flags::command_line::FlagFault;
@@ -9,39 +10,37 @@ use crate::flags::file::FileFault;
 use crate::flags::help;
 use crate::log::{Line, Severity};
 
-/// Why there is no configuration.
+/// The reason the configuration was rejected.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum Refused {
     /// The command line does not parse.
     #[error(transparent)]
     Flag(#[from] FlagFault),
-    /// A word on the command line belongs to no flag.
+    /// A stray argument that belongs to no flag.
     #[error("{0:?} is not a valid flag")]
     LeftOver(String),
-    /// The environment cannot be used.
+    /// An environment variable is invalid or conflicts with a flag.
     #[error(transparent)]
     Environment(#[from] EnvironmentFault),
-    /// The configuration file cannot be used.
+    /// The config file is unreadable or invalid.
     #[error(transparent)]
     File(#[from] FileFault),
-    /// The values contradict themselves, each other, or etcd's rules.
+    /// The values violate a validation rule.
     #[error(transparent)]
     Invalid(#[from] Invalid),
 }
 
-/// What to print and how to exit.
+/// The output and exit code for a configuration error.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Report {
     /// Text for standard error.
     pub stderr: String,
-    /// Lines for the log, after those that reading the configuration returned.
+    /// Log lines to write after those that reading the configuration returned.
     pub lines: Vec<Line>,
-    /// The exit code.
     pub exit_code: u8,
 }
 
 impl Refused {
-    /// What to print and how to exit.
     #[must_use]
     pub fn report(&self) -> Report {
         let text = self.to_string();
@@ -70,7 +69,6 @@ impl Refused {
         Report { stderr, lines, exit_code: self.exit_code() }
     }
 
-    /// The exit code.
     #[must_use]
     pub const fn exit_code(&self) -> u8 {
         match self {

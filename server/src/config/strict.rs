@@ -1,4 +1,4 @@
-//! Settings that etcd starts with, but that are probably mistakes. They are warnings, or errors with `--strict`.
+//! Settings that etcd accepts but that are probably mistakes. They cause a warning, or an error with `--strict`.
 
 use super::validate::Invalid;
 use crate::flags::settings::Settings;

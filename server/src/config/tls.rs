@@ -1,6 +1,6 @@
-//! TLS as it was asked for: which files, which protocol, and who may connect. The files themselves are read by those who use them.
+//! The TLS configuration: files, protocol settings and client verification. The files are read elsewhere.
 //!
-//! Invariant: a flag that protects something protects it, or the start is refused.
+//! Invariant: a security flag is either enforced, or startup fails.
 
 use std::path::PathBuf;
 
@@ -10,88 +10,82 @@ use super::validate::Invalid;
 use crate::flags::settings::Settings;
 use crate::log::{Line, Severity};
 
-/// TLS of both ports.
+/// The TLS settings of the client and peer ports.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Tls {
-    /// Of the port for clients.
     pub client: PortTls,
-    /// Of the port for other members, and of this member's calls to them.
+    /// Applies to the peer listener and to outgoing peer connections.
     pub peer: PortTls,
-    /// What is spoken on both.
+    /// Applies to both ports.
     pub protocol: Protocol,
 }
 
-/// TLS of one port.
+/// The TLS settings of one port.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct PortTls {
-    /// What is shown to those who connect.
+    /// The server certificate.
     pub certificate: Certificate,
-    /// What is shown where this member connects, if it is something else.
+    /// The client certificate for outgoing connections, if it differs from the server certificate.
     pub call_certificate: Option<KeyFiles>,
-    /// Who signs the certificates of others; `None`: those whom the system trusts.
+    /// The CA file for verifying the other side. With `None`, the system roots are used.
     pub trusted: Option<PathBuf>,
-    /// Whether everybody who connects needs a certificate.
+    /// Whether every incoming connection must present a certificate.
     pub asks_for_certificate: bool,
-    /// Whether clients are the users that their certificates name.
+    /// Whether a client certificate's common name authenticates a user.
     pub names_users: bool,
-    /// Certificates that are taken no more.
+    /// The certificate revocation list.
     pub revoked: Option<PathBuf>,
-    /// Whose certificates are taken.
     pub allowed: Allowed,
-    /// Whether a certificate must name the address from which it comes.
+    /// Whether a certificate's SANs must match the connection's source address.
     pub compares_address: bool,
     /// Whether an expired certificate of this member is an error instead of a warning.
     pub refuses_expired: bool,
 }
 
-/// A certificate and its key.
+/// The paths of a certificate and its private key.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct KeyFiles {
-    /// The certificate, and those between it and its authority.
+    /// The certificate, followed by any intermediates.
     pub certificate: PathBuf,
-    /// The key.
     pub key: PathBuf,
 }
 
-/// Where a port's certificate comes from.
+/// The source of a port's certificate.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub enum Certificate {
-    /// There is none, and no TLS.
+    /// No certificate, so no TLS.
     #[default]
     None,
-    /// Files.
     Files(KeyFiles),
-    /// This member makes one for itself, which nobody can verify.
+    /// A self-signed certificate that this member generates (auto TLS). It cannot be verified.
     Generated {
-        /// Where it is kept.
+        /// Where the certificate and key are stored.
         directory: PathBuf,
-        /// The hosts that it names.
+        /// The subject alternative names.
         hosts: Vec<String>,
-        /// How long it lasts.
+        /// The validity period.
         years: u32,
     },
 }
 
-/// Whose certificates are taken, of all that an authority has signed.
+/// Restricts which of the CA-signed certificates are accepted.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub enum Allowed {
-    /// Everybody's.
+    /// No restriction.
     #[default]
     Everybody,
-    /// Those with one of these common names.
+    /// Only certificates with one of these common names.
     Names(Vec<String>),
-    /// Those for one of these hosts.
+    /// Only certificates that are valid for one of these hosts.
     Hosts(Vec<String>),
 }
 
-/// Versions and ciphers.
+/// TLS versions and cipher suites.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Protocol {
-    /// Whether TLS 1.2 is spoken.
     pub has_tls12: bool,
-    /// Whether TLS 1.3 is spoken.
     pub has_tls13: bool,
-    /// The ciphers of TLS 1.2, by the names of IANA; `None` for all that there are. TLS 1.3 chooses for itself.
+    /// The TLS 1.2 cipher suites by IANA name; `None` enables all supported ones. TLS 1.3 suites are not configurable.
     pub cipher_suites: Option<Vec<&'static str>>,
 }
 
@@ -101,7 +95,7 @@ impl Default for Protocol {
     }
 }
 
-/// The ciphers of TLS 1.2 that are spoken here.
+/// The supported TLS 1.2 cipher suites.
 const CIPHER_SUITES: &[&str] = &[
     "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256",
     "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384",
@@ -111,11 +105,11 @@ const CIPHER_SUITES: &[&str] = &[
     "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256",
 ];
 
-/// Those of TLS 1.3, which etcd takes in the list, too, and which are spoken whatever it says.
+/// The TLS 1.3 cipher suites. etcd accepts them in `--cipher-suites`, but they are always enabled.
 const CIPHER_SUITES_OF_TLS13: &[&str] =
     &["TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256"];
 
-/// What etcd speaks besides: ciphers with known weaknesses.
+/// Cipher suites that etcd supports but detcd does not, because they have known weaknesses.
 const WEAK_CIPHER_SUITES: &[&str] = &[
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA",
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA256",
@@ -135,13 +129,13 @@ const WEAK_CIPHER_SUITES: &[&str] = &[
     "TLS_RSA_WITH_RC4_128_SHA",
 ];
 
-/// The flags of a port have the same names, those of the peer port behind `peer-`.
+/// Reads the TLS flags of one port. The peer port has the same flags as the client port, mostly prefixed with `peer-`.
 struct Flags<'a> {
     settings: &'a Settings,
     names: PortFlags,
 }
 
-/// Their names.
+/// The names of a port's TLS flags.
 struct PortFlags {
     certificate: &'static str,
     key: &'static str,
@@ -150,11 +144,11 @@ struct PortFlags {
     revoked: &'static str,
     generated: &'static str,
     hosts: &'static str,
-    /// Where they are listened for.
+    /// The flags with the listen URLs.
     listen: &'static [&'static str],
-    /// What others are told.
+    /// The flag with the advertised URLs.
     advertise: &'static str,
-    /// The directory of certificates that the member makes.
+    /// The subdirectory for generated certificates.
     directory: &'static str,
 }
 
@@ -184,7 +178,7 @@ const PEER: PortFlags = PortFlags {
     directory: "peer",
 };
 
-/// What TLS comes to. `data_dir` holds the certificates that the member makes.
+/// Builds the TLS configuration. Generated certificates are stored under `data_dir`.
 pub(super) fn build(settings: &Settings, data_dir: &std::path::Path) -> Tls {
     let port = |names| Flags { settings, names }.port(data_dir);
     let names = settings.texts("peer-cert-allowed-cn");
@@ -194,7 +188,7 @@ pub(super) fn build(settings: &Settings, data_dir: &std::path::Path) -> Tls {
     }
     let text = |name| PathBuf::from(settings.bytes(name));
     let shown = KeyFiles { certificate: text("peer-client-cert-file"), key: text("peer-client-key-file") };
-    // There are both or neither.
+    // Validation ensures that both or neither are set.
     peer.call_certificate = Some(shown).filter(|shown| !shown.certificate.as_os_str().is_empty());
     peer.compares_address = !settings.switch("peer-skip-client-san-verification");
     let (lowest, highest) = (settings.text("tls-min-version"), settings.text("tls-max-version"));
@@ -234,7 +228,7 @@ impl Flags<'_> {
         PortTls {
             certificate: self.certificate(data_dir),
             call_certificate: None,
-            // As in etcd, whoever names authorities asks for certificates.
+            // As in etcd, setting a trusted CA file implies that client certificates are required.
             asks_for_certificate: trusted.is_some() || self.settings.switch(self.names.asks),
             names_users: self.settings.switch(self.names.asks),
             trusted,
@@ -245,7 +239,7 @@ impl Flags<'_> {
         }
     }
 
-    /// etcd's rules, and one more: what a generated certificate cannot give is not promised.
+    /// Applies etcd's rules, and also rejects verification flags that cannot be enforced with a generated certificate.
     fn check(&self, lines: &mut Vec<Line>) -> Result<(), Invalid> {
         let names = &self.names;
         let has_files = self.path(names.certificate).is_some() && self.path(names.key).is_some();
@@ -272,7 +266,7 @@ impl Flags<'_> {
         Ok(())
     }
 
-    /// A flag that has others verified.
+    /// The first flag that is set and requires verifying the other side's certificate.
     fn protection(&self) -> Option<&'static str> {
         let PortFlags { trusted, asks, revoked, hosts, .. } = self.names;
         if self.settings.switch(asks) {
@@ -286,7 +280,7 @@ impl Flags<'_> {
     }
 }
 
-/// The longest life of a generated certificate.
+/// The maximum validity of a generated certificate.
 const YEARS_MAX: u32 = 1_000;
 
 /// Whether a URL is served with TLS.
@@ -294,7 +288,7 @@ pub(super) const fn is_secure(url: &Url) -> bool {
     url.scheme().is_secure()
 }
 
-/// The ciphers of TLS 1.2 that were asked for and are spoken, and those that are not. `None` if nobody asked.
+/// Splits `--cipher-suites` into supported TLS 1.2 suites and unsupported names. Returns `None` if the flag is unset.
 fn cipher_suites(settings: &Settings) -> Option<(Vec<&'static str>, Vec<&String>)> {
     let asked = settings.texts("cipher-suites");
     let find = |name: &String| {
@@ -305,12 +299,12 @@ fn cipher_suites(settings: &Settings) -> Option<(Vec<&'static str>, Vec<&String>
     (!asked.is_empty()).then(|| (asked.iter().filter_map(find).collect(), asked.iter().filter(weak).collect()))
 }
 
-/// Names from before the standard had its own; etcd takes them, too.
+/// Whether this is one of the pre-standard suite names that etcd also accepts.
 fn is_legacy(name: &str) -> bool {
     matches!(name, "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305" | "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305")
 }
 
-/// The rules of all of it that etcd has for its start.
+/// Applies the TLS checks that etcd makes during startup.
 pub(super) fn check(settings: &Settings, lines: &mut Vec<Line>) -> Result<(), Invalid> {
     if let Some((spoken, others)) = cipher_suites(settings) {
         if let Some(unknown) = others.iter().find(|name| !WEAK_CIPHER_SUITES.contains(&name.as_str())) {

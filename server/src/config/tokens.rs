@@ -1,6 +1,6 @@
-//! `--auth-token` and what belongs to it: how clients are known while authentication is on.
+//! Parses `--auth-token` and the related authentication flags.
 //!
-//! The keys of JSON Web Tokens are read here, so that a member without them is refused before anything is touched.
+//! JWT keys are loaded here, so that missing keys fail startup before anything is written.
 
 use std::ffi::OsStr;
 use std::io;
@@ -17,11 +17,11 @@ use crate::flags::settings::Settings;
 use crate::flags::value::parse_duration;
 use crate::log::{Line, Severity};
 
-/// How long a token lives if nothing is asked for, and a time that is for ever.
+/// The default token TTL, and a maximum that is effectively infinite.
 const TTL: Duration = Duration::from_mins(5);
 const TTL_SECONDS_MAX: u64 = 100 * 365 * 86_400;
 
-/// What the flags come to; `open` reads a file.
+/// Builds the authentication settings. `open` reads a file.
 pub(super) fn build(
     settings: &Settings,
     open: impl Fn(&Path) -> io::Result<Vec<u8>>,
@@ -38,7 +38,7 @@ pub(super) fn build(
         0 => TTL,
         seconds => Duration::from_secs(seconds.min(TTL_SECONDS_MAX)),
     };
-    // Any other cost was warned about.
+    // Validation has already warned about a cost that is out of range.
     let cost = u32::try_from(settings.unsigned("bcrypt-cost")).ok().filter(|cost| BCRYPT_COSTS.contains(cost));
     Ok(Auth { tokens, token_ttl, bcrypt_cost: cost.unwrap_or(BCRYPT_COST) })
 }
@@ -57,7 +57,7 @@ fn jwt<'a>(
         let read = || open(path()).map_err(|error| format!("{value}: {error}"));
         match name {
             "sign-method" => value.clone_into(&mut method),
-            // As if they were not there.
+            // An empty value means unset.
             "ttl" | "pub-key" | "priv-key" if value.is_empty() => {}
             "ttl" => {
                 let nanos = parse_duration(value).map_err(|cause| unusable(name, cause, lines))?;

@@ -1,7 +1,7 @@
-//! etcd's rules over the values: which are lawful alone, and which together.
+//! etcd's validation rules for flag values, individually and in combination.
 //!
-//! Invariant: the rules run in etcd's order and answer in etcd's words, so that of several mistakes the same one is named first. What detcd
-//! does not offer is refused only after these, by `build.rs`.
+//! Invariant: the rules run in etcd's order and use etcd's error texts, so the same mistake is reported first. Options
+//! that detcd does not support are rejected afterwards, in `build.rs`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -19,89 +19,75 @@ use crate::flags::settings::Settings;
 use crate::flags::value::{format_duration, parse_duration};
 use crate::log::{Line, Severity};
 
-/// A value, or a combination of values, that etcd refuses.
+/// An invalid flag value or combination of values.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum Invalid {
-    /// The proxy of old.
+    /// The v2 proxy was removed.
     #[error("v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"")]
     DiscoveryFallback,
-    /// The logger of old.
     #[error("--logger=capnslog is removed in v3.5")]
     LoggerRemoved,
-    /// No such logger.
     #[error("unknown logger option {0:?}")]
     Logger(String),
-    /// `default` beside others.
+    /// `default` is combined with other outputs.
     #[error("multi logoutput for \"default\" is not supported yet")]
     LogOutputs,
-    /// Rotation needs one file.
+    /// Rotation needs exactly one log file.
     #[error("--log-outputs requires a single file path when --log-rotate-config-json is defined")]
     LogRotation,
-    /// A rotation that cannot be read.
     #[error("{kind} log rotation config: {cause}")]
     LogRotationConfig {
-        /// What kind of mistake it is.
+        /// The adjective for the error text: `invalid` or `improperly formatted`.
         kind: &'static str,
-        /// What is wrong.
         cause: String,
     },
-    /// No such level. etcd panics.
+    /// An unknown log level. etcd panics on it.
     #[error("unrecognized level: {0:?}")]
     LogLevel(String),
-    /// No such format.
     #[error("unknown log format: {0}, supported values json, console")]
     LogFormat(String),
-    /// An address that cannot be listened on.
+    /// A listen URL that cannot be bound.
     #[error("{0}")]
     Bind(String),
-    /// A peer URL nobody can call.
+    /// An advertised peer URL that cannot be dialed.
     #[error("--initial-advertise-peer-urls {urls:?} must be \"host:port\" ({cause})")]
     AdvertisePeer {
-        /// The list.
         urls: String,
-        /// What is wrong with it.
         cause: String,
     },
-    /// A client URL nobody can call.
+    /// An advertised client URL that cannot be dialed.
     #[error(
         "--advertise-client-urls {urls:?} must be in the format \"host:port\", \"unix:/path/to/socket\" or \"unixs:/path/to/socket\" ({cause})"
     )]
     AdvertiseClient {
-        /// The list.
         urls: String,
-        /// What is wrong with it.
         cause: String,
     },
-    /// Neither new nor existing.
+    /// The state is neither `new` nor `existing`.
     #[error("unexpected clusterState {0:?}")]
     ClusterState(String),
-    /// Two ways to find the cluster.
     #[error(
         "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \"discovery-endpoints\" or \"discovery-srv\""
     )]
     BootstrapConflict,
-    /// Half a discovery.
     #[error("both --discovery-token and --discovery-endpoints must be set")]
     DiscoveryHalf,
-    /// An empty endpoint.
     #[error("--discovery-endpoints must not contain empty endpoints")]
     DiscoveryEndpoints,
-    /// A name without its domain.
     #[error("--discovery-srv-name needs the domain in --discovery-srv")]
     DiscoveryDomain,
-    /// Neither on nor off.
     #[error("DETCD_EXPORT_ON_STOP must be true or false, not {0:?}")]
     ExportOnStop(String),
     /// A warning that `--strict` turns into an error.
     #[error("{0}; correct it, or start without --strict")]
     Strict(String),
-    /// Another server's address that is none.
+    /// An invalid address of an external server: the flag and the cause.
     #[error("--{0} takes HOST:PORT, http://HOST:PORT or https://HOST:PORT ({1})")]
     Endpoint(&'static str, String),
-    /// A time of zero.
+    /// A duration flag is zero.
     #[error("--{0} must be >0 (set to 0ms)")]
     Zero(&'static str),
-    /// Elections that heartbeats cannot hold off.
+    /// The election timeout is too short for heartbeats to prevent elections.
     #[error("--election-timeout[{election}ms] should be at least as 5 times as --heartbeat-interval[{heartbeat}ms]")]
     ElectionShort {
         /// Milliseconds.
@@ -109,64 +95,54 @@ pub enum Invalid {
         /// Milliseconds.
         heartbeat: u64,
     },
-    /// A memory budget that is no size, or too small.
+    /// The memory budget is not a valid size, or is too small.
     #[error("--memory-budget {0:?} must be a size of at least 64MiB, such as 512MiB or 4GiB, or 0 for the default")]
     MemoryBudget(String),
-    /// Elections that never come.
     #[error("--election-timeout[{0}ms] is too long, and should be set less than 50000ms")]
     ElectionLong(u64),
-    /// Clients would be told a default that is wrong.
+    /// The default advertised URL would not match the listeners.
     #[error("--advertise-client-urls is required when --listen-client-urls is set explicitly")]
     AdvertiseClientUnset,
-    /// No such mode.
     #[error("unknown auto-compaction-mode {0:?}")]
     CompactionMode(String),
-    /// No such retention.
     #[error("error parsing CompactionRetention: {0}")]
     CompactionRetention(String),
-    /// Tracing of a share that is none.
+    /// The sampling rate is out of range.
     #[error("distributed tracing configurition is not valid: (tracing sampling rate must be {0})")]
     Tracing(&'static str),
-    /// One gate needs another.
     #[error("enabling feature gate LeaseCheckpointPersist requires enabling feature gate LeaseCheckpoint")]
     LeaseCheckpoint,
-    /// A check that would never rest.
     #[error("--compact-hash-check-time must be >0 (set to {0})")]
     CompactHashCheckTime(String),
-    /// No such version of TLS.
     #[error("unexpected TLS version {0:?} (must be one of: TLS1.2, TLS1.3)")]
     TlsVersion(String),
-    /// An empty range of versions.
     #[error("min version ({min}) is greater than max version ({max})")]
     TlsRange {
-        /// The lowest.
         min: String,
-        /// The highest.
         max: String,
     },
-    /// TLS 1.3 chooses for itself.
+    /// TLS 1.3 cipher suites are not configurable.
     #[error("cipher suites cannot be configured when only TLS1.3 is enabled")]
     CipherSuites,
-    /// No such cipher.
+    /// An unknown cipher suite.
     #[error("unexpected TLS cipher suite {0:?}")]
     CipherSuite(String),
-    /// Nothing is left to speak.
+    /// No usable cipher suite remains.
     #[error(
         "none of --cipher-suites is built in detcd, and --tls-max-version leaves no other; add TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256 or TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"
     )]
     NoCipherSuite,
-    /// A certificate without its key, or the other way round.
+    /// A certificate without its key, or a key without its certificate.
     #[error("--{certificate} and --{key} must both be given, or neither")]
     HalfPair {
-        /// The certificate's flag.
+        /// The name of the certificate flag.
         certificate: &'static str,
-        /// The key's.
+        /// The name of the key flag.
         key: &'static str,
     },
-    /// TLS without a certificate.
+    /// A TLS peer URL without a certificate.
     #[error("TLS key/cert (--peer-cert-file, --peer-key-file) must be provided for peer url {0} with HTTPS scheme")]
     PeerCertificate(String),
-    /// Two rules for the same.
     #[error("AllowedCNs and AllowedHostnames are mutually exclusive (cns={names:?}, hostnames={hosts:?})")]
     AllowedTwice {
         /// `--peer-cert-allowed-cn`.
@@ -174,43 +150,40 @@ pub enum Invalid {
         /// `--peer-cert-allowed-hostname`.
         hosts: Vec<String>,
     },
-    /// Others are to be verified where nobody can be.
+    /// Certificate verification is requested together with auto TLS.
     #[error(
         "--{flag} cannot be kept with --{generated}: certificates that members make for themselves prove nothing. Give certificates of an authority, or leave --{flag} out"
     )]
     Unverifiable {
-        /// The flag that wants it.
+        /// The flag that requires verification.
         flag: &'static str,
-        /// The flag that prevents it.
+        /// The auto TLS flag.
         generated: &'static str,
     },
-    /// One address for two things.
     #[error("cannot bind both --listen-client-urls and --listen-client-http-urls on the same url {0}")]
     SameAddress(String),
-    /// TLS without a certificate.
+    /// A TLS client URL without a certificate.
     #[error("TLS key/cert (--cert-file, --key-file) must be provided for client url {0} with HTTPS scheme")]
     ClientCertificate(String),
-    /// TLS without a certificate.
+    /// A TLS metrics URL without a certificate.
     #[error("client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url")]
     MetricsCertificate,
-    /// No such kind of token.
+    /// An unknown token type or malformed token options.
     #[error("auth: invalid auth options")]
     AuthToken,
-    /// Keys that tokens cannot be signed with.
+    /// The JWT keys are unusable.
     #[error(transparent)]
     AuthKeys(KeyError),
-    /// A time or count below zero, on which etcd panics.
+    /// A negative duration or count, on which etcd panics.
     #[error("--{flag} must not be negative (set to {value})")]
     Negative {
-        /// The flag.
         flag: &'static str,
-        /// The value.
         value: String,
     },
 }
 
 impl Invalid {
-    /// Whether etcd finds this only while it starts, which it logs differently.
+    /// Whether etcd detects this only during startup, after flag validation. It logs such errors differently.
     #[must_use]
     pub const fn is_found_at_start(&self) -> bool {
         matches!(
@@ -231,7 +204,7 @@ impl Invalid {
     }
 }
 
-/// Which rules apply: one of them asks what was typed.
+/// The source of the settings. Some rules depend on whether a flag was set explicitly.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Origin {
     /// Command line and environment.
@@ -240,10 +213,10 @@ pub enum Origin {
     File,
 }
 
-/// Applies the rules.
+/// Applies all validation rules.
 ///
 /// # Errors
-/// The first rule that is broken.
+/// The first rule that is violated.
 pub fn validate(settings: &Settings, origin: Origin, lines: &mut Vec<Line>) -> Result<(), Invalid> {
     if settings.text("discovery-fallback") == "proxy" {
         return Err(Invalid::DiscoveryFallback);
@@ -283,7 +256,7 @@ fn addresses(settings: &Settings, lines: &mut Vec<Line>) -> Result<(), Invalid> 
     callable(client).map_err(|cause| Invalid::AdvertiseClient { urls: join(client), cause })
 }
 
-/// A listener's host is an address or `localhost`: looking a name up could give any machine's.
+/// A listen host must be an IP address or `localhost`, because any other name could resolve to another machine.
 fn bindable(urls: &[Url]) -> Result<(), Invalid> {
     for url in urls {
         if url.scheme().is_local() {
@@ -319,7 +292,7 @@ fn bootstrap(settings: &Settings, origin: Origin) -> Result<(), Invalid> {
     let by_service = !settings.text("discovery-srv").is_empty();
     let by_name = origin == Origin::CommandLine && !settings.text("discovery-srv-name").is_empty();
     let discovers = by_service || by_name || !endpoints.is_empty();
-    // A default cluster gives way to a discovery; one that was asked for does not.
+    // Discovery overrides the default `--initial-cluster`, but conflicts with an explicit one.
     let is_asked_for = match origin {
         Origin::CommandLine => settings.is_set("initial-cluster"),
         Origin::File => settings.text("initial-cluster") != DEFAULT_CLUSTER,
@@ -337,7 +310,7 @@ fn bootstrap(settings: &Settings, origin: Origin) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// The initial cluster of a member that was told nothing.
+/// The default of `--initial-cluster`.
 pub const DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
 
 fn times(settings: &Settings) -> Result<(), Invalid> {
@@ -358,7 +331,7 @@ fn times(settings: &Settings) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// The longest wait for a leader that etcd takes.
+/// The longest election timeout that etcd accepts.
 const ELECTION_MS_MAX: u64 = 50_000;
 
 fn features(settings: &Settings, lines: &mut Vec<Line>) -> Result<(), Invalid> {
@@ -405,7 +378,7 @@ fn tls(settings: &Settings) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// What etcd only finds while it starts. Here it is found before anything is touched.
+/// The checks that etcd makes only during startup. Here they run before anything is written.
 fn starting(settings: &Settings, lines: &mut Vec<Line>) -> Result<(), Invalid> {
     certificates::check(settings, lines)?;
     let client = settings.urls("listen-client-urls");
@@ -449,21 +422,23 @@ fn starting(settings: &Settings, lines: &mut Vec<Line>) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// What a hash may cost, and what it does otherwise.
+/// The valid range of bcrypt costs, and the default.
 pub(super) const BCRYPT_COSTS: RangeInclusive<u32> = 4..=31;
 pub(super) const BCRYPT_COST: u32 = 10;
 
-/// Longer requests are taken, with a warning.
+/// A higher request size limit is accepted with a warning.
 const REQUEST_BYTES_RECOMMENDED: u64 = 10 * 1024 * 1024;
 
-/// Larger quotas are taken, with a warning.
+/// A higher quota is accepted with a warning.
 const QUOTA_BYTES_RECOMMENDED: i64 = 8 * 1024 * 1024 * 1024;
 
-/// How much history is kept; `None` for all of it. A bare number means hours or revisions, anything else is a duration, whose nanoseconds count as revisions
-/// where those are asked for, as in etcd.
+/// Parses the auto-compaction retention; `None` keeps all history.
+///
+/// A bare number means hours or revisions, depending on the mode. Anything else is a duration. In revision mode its
+/// nanoseconds count as revisions, as in etcd.
 ///
 /// # Errors
-/// A text that is neither.
+/// The value is neither a number nor a duration.
 pub fn retention(settings: &Settings) -> Result<Option<Retention>, Invalid> {
     let text = settings.text("auto-compaction-retention");
     let by_revision = settings.text("auto-compaction-mode") == "revision";
@@ -473,7 +448,7 @@ pub fn retention(settings: &Settings) -> Result<Option<Retention>, Invalid> {
         _ => parse_duration(text).map_err(Invalid::CompactionRetention)?,
     };
     Ok(match u64::try_from(nanos).unwrap_or(0) {
-        // Less than nothing is nothing.
+        // Negative values count as zero.
         0 => None,
         _ if by_revision => Some(Retention::Revisions(nanos)),
         nanos => Some(Retention::Period((nanos / MILLI_NANOS).max(1))),

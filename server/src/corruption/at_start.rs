@@ -1,6 +1,7 @@
-//! The gate `InitialCorruptCheck`: a member that holds other data than its cluster does not start.
+//! The `InitialCorruptCheck` gate: a member whose data differs from the cluster's does not start.
 //!
-//! Unlike an etcd, it starts if it holds what most hold. One that is wrong can then keep no other member from coming back.
+//! Unlike etcd, a member starts if it agrees with a majority. One corrupt member therefore cannot prevent the others
+//! from restarting.
 
 use std::fmt;
 
@@ -11,14 +12,13 @@ use super::hashes;
 use super::verdict::{Verdict, judge};
 use crate::context::ServerContext;
 
-/// This member holds other data than others do.
+/// This member's data differs from its peers'.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Inconsistent {
-    /// This member.
     member: MemberId,
-    /// Where its data were compared.
+    /// The revision at which the data was compared.
     revision: i64,
-    /// Whether more than half of the members hold something else.
+    /// Whether a majority of the members agrees on different data.
     is_wrong: bool,
 }
 
@@ -29,7 +29,7 @@ impl fmt::Display for Inconsistent {
 }
 
 impl Inconsistent {
-    /// What to do about it.
+    /// The remedy, for the log.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         if self.is_wrong {
@@ -40,13 +40,13 @@ impl Inconsistent {
     }
 }
 
-/// Compares the data of a member that has not started with what others hold at the same revision.
+/// Compares this member's KV hash with its peers' at the same revision, before the member starts.
 ///
 /// # Errors
-/// They differ, and most members do not hold what this one does.
+/// The hashes differ, and this member is not part of a majority.
 pub async fn check<B: Backend>(member: &ServerContext<B>) -> Result<(), Inconsistent> {
     let own = member.identity().member;
-    // There is nothing yet to compare.
+    // An empty store has nothing to compare.
     if member.store().current() <= 1 {
         return Ok(());
     }
@@ -79,7 +79,7 @@ pub async fn check<B: Backend>(member: &ServerContext<B>) -> Result<(), Inconsis
     }
 }
 
-/// Whether this member may be wrong.
+/// Whether the verdict leaves this member possibly corrupt.
 fn accuses(verdict: &Verdict, own: MemberId) -> bool {
     match verdict {
         Verdict::Same(_) => false,

@@ -1,4 +1,4 @@
-//! Which members were found to hold other data, for those who watch.
+//! Records which members were found to be corrupt, for metrics.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -7,21 +7,21 @@ use detcd_core::ids::MemberId;
 
 use super::place::Place;
 
-/// What is known of one member.
+/// The result of the corruption checks for one member.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Finding {
-    /// The revision at which it was found to differ; zero once it does not any more.
+    /// The revision at which the member was found to differ; zero once it is consistent again.
     pub revision: i64,
-    /// Where the difference begins, once that was found.
+    /// Where the member's data diverges, once that is known.
     pub place: Option<Place>,
 }
 
-/// All members that were ever found to differ.
+/// The findings for every member that has ever been found to differ.
 #[derive(Debug, Default)]
 pub struct Found(Mutex<BTreeMap<MemberId, Finding>>);
 
 impl Found {
-    /// These, and no others, differ.
+    /// Marks exactly these members as differing at `revision`, and clears all others.
     pub(super) fn set(&self, members: &[MemberId], revision: i64) {
         let mut found = self.lock();
         for (_, finding) in found.iter_mut().filter(|(member, _)| !members.contains(member)) {
@@ -30,12 +30,12 @@ impl Found {
         members.iter().for_each(|member| found.entry(*member).or_default().revision = revision);
     }
 
-    /// The difference of this one begins here.
+    /// Records where a member's data diverges.
     pub(super) fn set_place(&self, member: MemberId, place: Place) {
         self.lock().entry(member).or_default().place = Some(place);
     }
 
-    /// All of them.
+    /// Returns a copy of all findings.
     #[must_use]
     pub fn read(&self) -> BTreeMap<MemberId, Finding> {
         self.lock().clone()

@@ -1,4 +1,4 @@
-//! Hashes of keys: the own one, and those that others tell.
+//! Computes the local KV hash and fetches those of peers.
 
 use std::time::Duration;
 
@@ -15,16 +15,16 @@ use super::verdict::Seen;
 use crate::cluster::forward::{ForwardError, HashTold};
 use crate::context::ServerContext;
 
-/// Why there is no hash.
+/// The reason a hash could not be computed.
 #[derive(Debug)]
 pub enum NotHashed {
-    /// The revision is not there.
+    /// The revision is compacted or in the future.
     Rejected(Rejected),
-    /// The machine failed.
+    /// A fatal local error.
     Fault(Fault),
 }
 
-/// Hashes the keys as they are at a revision, zero for now, and lets others have their turns meanwhile.
+/// Computes the KV hash at a revision (zero for the current one), yielding between batches.
 ///
 /// # Errors
 /// See [`NotHashed`].
@@ -43,7 +43,8 @@ async fn hash<B: Backend>(begin: impl Fn() -> Result<HashKeys<B>, NotHashed>) ->
     }
 }
 
-/// The own hash at a revision, which may be the one that a compaction took there. `None`: the revision is gone, or the machine failed, which ends the member.
+/// The local hash at a revision, taken from a compaction at that revision if there was one. Returns `None` if the
+/// revision is compacted, or after a fatal local error, which stops the member.
 pub(super) async fn own<B: Backend>(member: &ServerContext<B>, revision: i64) -> Option<KeysHash> {
     if let Some(taken) = member.store().compaction_hash(revision) {
         return Some(taken);
@@ -51,7 +52,8 @@ pub(super) async fn own<B: Backend>(member: &ServerContext<B>, revision: i64) ->
     known(member, hash_keys(member.store(), revision).await)
 }
 
-/// The hash that a compaction would take where `of` was taken. In a store without live keys it is another one, and others may tell it.
+/// The hash that a compaction at the revision of `of` would record. It differs from `of` in a store without live keys,
+/// and peers may report it.
 pub(super) async fn as_compaction<B: Backend>(member: &ServerContext<B>, of: &KeysHash) -> Option<KeysHash> {
     let begin = || HashKeys::of_compaction(member.store(), of.revision, of.compacted).map_err(NotHashed::Fault);
     known(member, hash(begin).await)
@@ -68,7 +70,7 @@ fn known<B: Backend>(member: &ServerContext<B>, hashed: Result<KeysHash, NotHash
     }
 }
 
-/// What all other members hold at a revision. Who does not tell it in time is left out, and named in the log.
+/// Fetches every peer's hash at a revision. A peer that does not respond in time is logged and omitted.
 pub(super) async fn others<B: Backend>(
     member: &ServerContext<B>,
     revision: i64,
@@ -78,7 +80,7 @@ pub(super) async fn others<B: Backend>(
     let own = member.identity().member;
     for other in member.store().membership().iter().filter(|other| other.id != own) {
         let asking = member.forward().hash_keys(other.peer_urls.clone(), member.identity().cluster, revision);
-        // Tasks of their own: all are asked at once.
+        // One task per peer, so that the requests run concurrently.
         asked.push((other.id, tokio::spawn(tokio::time::timeout(patience, asking))));
     }
     let mut told = Vec::new();
@@ -96,12 +98,12 @@ pub(super) async fn others<B: Backend>(
     told
 }
 
-/// The own hash, for the verdict.
+/// Converts the local hash into an input for the verdict.
 pub(super) const fn seen_here(member: MemberId, hash: &KeysHash) -> Seen {
     Seen { member, hash: hash.hash, compacted: hash.compacted, is_ahead: false }
 }
 
-/// Another one's.
+/// Converts a peer's hash into an input for the verdict.
 pub(super) const fn seen_there(member: MemberId, told: &HashTold, is_ahead: bool) -> Seen {
     Seen { member, hash: told.hash, compacted: told.compacted, is_ahead }
 }

@@ -1,9 +1,16 @@
-//! Members that do not hold the same data: found, named, and told, as etcd's corruption checks do.
+//! Corruption checks as in etcd: detects, identifies and reports members whose data is inconsistent.
 //!
-//! Members with the same history have the same hash of their keys at the same revision after the same compaction, whether they run detcd or etcd. Invariant: nobody is accused after one look alone, since an
-//! alarm stops the whole cluster's writes.
+//! Members with the same history have the same KV hash at the same revision and compaction revision, whether they run
+//! detcd or etcd.
 //!
-//! Reading order: [`verdict`] (who is wrong), [`hashes`] (own and others'), [`at_start`] (before a member starts), [`periodic`] (while it leads), [`place`] (where the difference begins), [`found`] (for those who watch).
+//! Invariant: an alarm is never raised after a single check, because it stops writes in the whole cluster.
+//!
+//! - [`verdict`]: decides which members are corrupt
+//! - [`hashes`]: local and peer hashes
+//! - [`at_start`]: the check before a member starts
+//! - [`periodic`]: the leader's periodic checks
+//! - [`place`]: finds the first divergent revision
+//! - [`found`]: findings for metrics
 
 pub mod at_start;
 pub mod found;

@@ -1,6 +1,8 @@
-//! What a leader compares from time to time: all members' data (`--corrupt-check-time`), or what their compactions have counted (`CompactHashCheck`).
+//! The leader's periodic corruption checks: of all data (`--corrupt-check-time`) or of compaction hashes
+//! (`CompactHashCheck`).
 //!
-//! A difference counts once two looks, a moment apart, have found the same one: a member whose compaction is on its way may count otherwise for a moment.
+//! A mismatch counts only if a second check shortly afterwards finds the same one, because a member in the middle of a
+//! compaction may briefly report a different hash.
 
 use std::time::Duration;
 
@@ -20,31 +22,32 @@ use crate::auth::Caller;
 use crate::cluster::forward::HashTold;
 use crate::context::ServerContext;
 
-/// For another member to hash all that it has.
+/// How long a peer may take to hash all its data.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Between a difference and the look that confirms it.
+/// The delay between finding a mismatch and the check that confirms it.
 const SECOND_LOOK: Duration = Duration::from_secs(1);
-/// Looks after which nobody waits any longer for a member that could tip the balance: one that started again has forgotten its hashes.
+/// The number of rechecks spent waiting for a lagging member that could decide the majority. It is bounded because a
+/// restarted member has lost its compaction hashes.
 const LOOKS_MAX: usize = 30;
-/// For the search for the place where a difference begins.
+/// The time limit for finding the first divergent revision.
 const SEARCH: Duration = Duration::from_secs(60);
 
-/// What is compared.
+/// The kind of hash that is compared.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Comparison {
-    /// All keys, as they are now.
+    /// The KV hash at the current revision.
     Data,
-    /// The hashes that compactions took on their way. They cost nothing more.
+    /// The hashes recorded during compactions, which cost nothing extra.
     Compactions,
 }
 
-/// Members that do not hold the same.
+/// A hash mismatch between members.
 #[derive(Clone, Debug, Eq, PartialEq)]
 struct Difference {
     revision: i64,
-    /// Whether most of the others hold the same.
+    /// Whether a majority agrees, so that `members` are known to be the corrupt ones.
     is_clear: bool,
-    /// Whether that is unclear only so far: a member has answered that is not through with the same compaction.
+    /// Whether a majority may still form: a member responded that has not finished the same compaction yet.
     is_undecided: bool,
     members: Vec<MemberId>,
 }
@@ -52,11 +55,11 @@ struct Difference {
 struct Comparer<B> {
     member: ServerContext<B>,
     comparison: Comparison,
-    /// The newest compaction that all members have counted alike.
+    /// The latest compaction revision at which all members agreed.
     checked: i64,
 }
 
-/// Compares with this pause, whenever `member` leads, until it stops.
+/// Runs the check every `pause` while `member` is the leader, until the member stops.
 pub async fn run<B: Backend>(member: ServerContext<B>, comparison: Comparison, pause: Duration) {
     let mut comparer = Comparer { member, comparison, checked: 0 };
     while comparer.is_still_there_after(pause).await {
@@ -83,7 +86,8 @@ impl<B: Backend> Comparer<B> {
         }
     }
 
-    /// Members take different times for a compaction. Without the slow ones there may be no majority, and all would be accused.
+    /// Members finish a compaction at different times. Without the slow ones there may be no majority, and the alarm
+    /// would name all members.
     async fn look_until_decided(&mut self) -> Option<Difference> {
         let mut difference = self.look().await?;
         for _ in 0..LOOKS_MAX {
@@ -104,10 +108,11 @@ impl<B: Backend> Comparer<B> {
 
     async fn look_at_data(&self) -> Option<Difference> {
         let (member, store) = (&self.member, self.member.store());
-        // At its own revision a compaction's hash is told: by this member, too, if it is asked for that revision.
+        // At a compaction's revision, members report that compaction's hash. Passing the revision explicitly makes this
+        // member do the same.
         let own = hashes::own(member, store.current()).await?;
         let told = hashes::others(member, own.revision, PATIENCE).await;
-        // What the others knew when they answered was committed, and is applied here behind this.
+        // Everything the peers had applied when they responded is committed, so it is applied here after this barrier.
         member.read_barrier(&Caller::MEMBER).await.ok()?;
         let (current, compacted) = (store.current(), store.compacted());
         let is_ahead = |told: &HashTold| current < told.current || compacted < told.compacted;
@@ -115,7 +120,7 @@ impl<B: Backend> Comparer<B> {
         self.judge(&own, &others).1
     }
 
-    /// Looks at the newest compactions first: one that all members remember is enough.
+    /// Checks the newest compactions first. One whose hash all members still have is enough.
     async fn look_at_compactions(&mut self) -> Option<Difference> {
         let (hashes, checked) = (self.member.store().compaction_hashes(), self.checked);
         for own in hashes.into_iter().rev().take_while(|hash| checked < hash.revision) {
@@ -133,7 +138,7 @@ impl<B: Backend> Comparer<B> {
         None
     }
 
-    /// Whether all members were compared, and who is wrong.
+    /// Returns whether all members were compared, and the mismatch, if any.
     fn judge(&self, own: &KeysHash, others: &[Seen]) -> (bool, Option<Difference>) {
         let members = self.member.store().membership().iter().len();
         let own_id = self.member.identity().member;
@@ -158,10 +163,11 @@ impl<B: Backend> Comparer<B> {
         }
     }
 
-    /// Names who is wrong, has the cluster take no more writes, and looks for the place where the difference begins.
+    /// Logs the corrupt members, raises the CORRUPT alarm, which stops writes, and searches for the first divergent
+    /// revision.
     async fn tell(&self, difference: &Difference) {
         let Difference { revision, is_clear, members, .. } = difference;
-        // As in etcd, an alarm of nobody means all of them.
+        // As in etcd, an alarm for member 0 applies to all members.
         let accused = if *is_clear { members.as_slice() } else { &[MemberId(0)] };
         self.member.counters().corruption.set(accused, *revision);
         let named: Vec<String> = members.iter().map(|id| self.name(*id)).collect();
@@ -216,7 +222,7 @@ impl<B: Backend> Comparer<B> {
         }
     }
 
-    /// Where the data of `accused` begin to differ. This member can only compare itself with another one.
+    /// Finds where the data of `accused` diverges. This member can only compare itself with another member.
     async fn find_place(&self, difference: &Difference, accused: MemberId) -> Option<Place> {
         let (own, membership) = (self.member.identity().member, self.member.store().membership());
         let is_wrong = |id: &MemberId| difference.members.contains(id);

@@ -1,6 +1,7 @@
-//! Where the data of two members begin to differ: the first revision, and what it changed.
+//! Finds the first revision at which two members' data diverges, and the keys that it changed.
 //!
-//! Halving the history between the last compaction and now takes one hash of both members per step, which every member can tell, also an etcd.
+//! It bisects the history between the last compaction and the current revision. Each step needs one KV hash from both
+//! members, which etcd members can provide too.
 
 use bytes::Bytes;
 use detcd_core::ids::MemberId;
@@ -12,19 +13,19 @@ use detcd_io::turn;
 use super::hashes;
 use crate::context::ServerContext;
 
-/// Rows that are read in one step.
+/// How much history is read before yielding.
 const STEP: ChunkSize = ChunkSize { rows: 1_000, bytes: 1 << 20 };
 
-/// Where the difference begins.
+/// Where two members' data starts to differ.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Place {
-    /// At this revision, which changed keys from this one to that one.
+    /// At this revision, with the lowest and highest key that it changed.
     Revision(i64, [Bytes; 2]),
-    /// Here or before: a compaction has taken what would tell.
+    /// At this revision or earlier; the history needed to narrow it down is compacted.
     UpTo(i64),
 }
 
-/// Where this member and `other` begin to differ. `None`: they do not any more, or cannot be compared.
+/// Finds where this member and `other` diverge. Returns `None` if they no longer differ or cannot be compared.
 pub(super) async fn find<B: Backend>(member: &ServerContext<B>, other: MemberId) -> Option<Place> {
     let floor = member.store().compacted().max(1);
     let (mut same, mut differs) = (floor, member.store().current());
@@ -38,7 +39,7 @@ pub(super) async fn find<B: Backend>(member: &ServerContext<B>, other: MemberId)
             false => same = middle,
         }
     }
-    // Nobody has looked at the floor yet. Without a compaction it is the empty store.
+    // The bisection never checked the floor. Without a compaction it is the empty store, which needs no check.
     if same == floor && 1 < floor {
         match differ_at(member, other, floor).await {
             Some(false) => {}
@@ -49,7 +50,7 @@ pub(super) async fn find<B: Backend>(member: &ServerContext<B>, other: MemberId)
     keys_at(member, differs).await.map(|keys| Place::Revision(differs, keys))
 }
 
-/// Whether two members hold something else at a revision. `None`: that cannot be compared.
+/// Whether the two members' hashes differ at a revision. Returns `None` if they cannot be compared.
 async fn differ_at<B: Backend>(member: &ServerContext<B>, other: MemberId, revision: i64) -> Option<bool> {
     let urls = member.store().membership().get(other)?.peer_urls.clone();
     let asking = member.forward().hash_keys(urls, member.identity().cluster, revision);
@@ -58,7 +59,7 @@ async fn differ_at<B: Backend>(member: &ServerContext<B>, other: MemberId, revis
     (own.compacted == told.compacted).then_some(own.hash != told.hash)
 }
 
-/// The first and the last key that a revision changed here.
+/// The lowest and highest key that a revision changed on this member.
 async fn keys_at<B: Backend>(member: &ServerContext<B>, revision: i64) -> Option<[Bytes; 2]> {
     let (mut next, mut keys) = (Some(Revision::new(revision, 0)), None::<[Bytes; 2]>);
     while let Some(first) = next {

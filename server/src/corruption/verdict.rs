@@ -1,34 +1,32 @@
-//! Who is wrong when members hold different data: the few, where most hold the same.
+//! Decides by majority which members are corrupt when hashes differ.
 
 use std::collections::BTreeMap;
 
 use detcd_core::ids::MemberId;
 
-/// What a member holds at the compared revision.
+/// A member's hash at the compared revision.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Seen {
-    /// The member.
     pub member: MemberId,
-    /// The hash of its keys.
     pub hash: u32,
-    /// The last compaction that the hash takes into account. Hashes after different ones cannot be compared.
+    /// The compaction revision that the hash is based on. Hashes with different ones cannot be compared.
     pub compacted: i64,
-    /// Whether it knows more than the leader, which has everything that is committed.
+    /// Whether the member is ahead of the leader, which has every committed entry.
     pub is_ahead: bool,
 }
 
-/// What a comparison came to.
+/// The result of comparing the members' hashes.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Verdict {
-    /// All that could be compared hold the same: this many.
+    /// All comparable members agree; holds their number.
     Same(usize),
-    /// More than half of the members hold the same, but these do not.
+    /// A majority agrees, and these members differ from it.
     Wrong(Vec<MemberId>),
-    /// No more than half hold the same, so that nobody can say who is wrong. These were compared.
+    /// No majority agrees, so the corrupt members are unknown. Holds the members that were compared.
     Unclear(Vec<MemberId>),
 }
 
-/// Compares what this member holds with what others hold, of a cluster of so many.
+/// Compares the local hash with the peers' in a cluster of `members` members.
 #[must_use]
 pub fn judge(own: Seen, others: &[Seen], members: usize) -> Verdict {
     let mut alike = BTreeMap::<(bool, Option<u32>), Vec<MemberId>>::new();
@@ -54,7 +52,8 @@ pub fn judge(own: Seen, others: &[Seen], members: usize) -> Verdict {
 mod tests {
     use super::*;
 
-    /// Members by their letters: a capital one is ahead, `?` holds what cannot be compared, and `-` did not answer. The first one is this member.
+    /// One character per member, starting with the local one. A letter is a hash, and upper case means that the member
+    /// is ahead. `?` is a hash that cannot be compared, and `-` is no response.
     fn judged(cluster: &str) -> String {
         let mut seen = Vec::new();
         for (place, letter) in cluster.bytes().enumerate().filter(|(_, letter)| *letter != b'-') {

@@ -1,6 +1,8 @@
-//! The founders of a cluster where nobody lists them: from DNS ([`srv`]), or from another cluster ([`service`]). Members of etcd can be among them.
+//! Discovers the initial members from DNS ([`srv`]) or from another cluster ([`service`]). They may include etcd
+//! members.
 //!
-//! Invariant: only a member that has never run asks, and before it has written anything. What it finds takes the place of `--initial-cluster`, and is checked as that is.
+//! Invariant: discovery runs only on a member's first start, before anything is written. Its result replaces
+//! `--initial-cluster` and is validated in the same way.
 
 mod service;
 mod srv;
@@ -10,7 +12,7 @@ use detcd_server::config::discovery::Discovery;
 
 use crate::transport::tls::Unusable;
 
-/// Why the founders are not known. Waiting would not help, or has not.
+/// A discovery failure that is permanent, or that persisted through retries.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DiscoveryError {
     #[error("--discovery-srv and --discovery-srv-name make no name for DNS: {0}")]
@@ -44,7 +46,7 @@ pub(crate) enum DiscoveryError {
 }
 
 impl DiscoveryError {
-    /// The `reason` of `etcd_bootstrap_errors_total`.
+    /// The `reason` label of `etcd_bootstrap_errors_total`.
     pub(crate) const fn reason(&self) -> &'static str {
         match self {
             Self::BadDomain(_) | Self::NoRecords(_) | Self::NotListed { .. } => "discovery_srv",
@@ -54,12 +56,12 @@ impl DiscoveryError {
         }
     }
 
-    /// Whether the token has founded its cluster already.
+    /// Whether the token has already been used to bootstrap a cluster.
     pub(crate) const fn is_token_reuse(&self) -> bool {
         matches!(self, Self::Full | Self::TokenUsed)
     }
 
-    /// What to do next.
+    /// The remedy, for the log.
     pub(crate) fn hint(&self) -> String {
         match self {
             Self::BadDomain(_) => "give the domain alone, as in --discovery-srv example.com".to_owned(),
@@ -78,7 +80,7 @@ impl DiscoveryError {
     }
 }
 
-/// Fills in the initial cluster.
+/// Runs discovery and sets the initial cluster in the start options.
 pub(crate) async fn discover(discovery: &Discovery, asked: &mut StartOptions) -> Result<(), DiscoveryError> {
     asked.initial_cluster = match discovery {
         Discovery::Dns { domain, suffix } => srv::founders(domain, suffix, asked).await?,

@@ -1,6 +1,9 @@
-//! Founders from a discovery service: any other cluster, in which each puts a key under their token.
+//! Discovers the initial members through a discovery service: another cluster in which each member registers a key
+//! under a shared token.
 //!
-//! The keys are etcd's: `/_etcd/registry/TOKEN/_config/size`, and `…/members/ID` with `name=url`. Invariant: the founders are the first so many by the revision that created their keys, so all come to the same list.
+//! The keys are the same as etcd's: `/_etcd/registry/TOKEN/_config/size`, and `…/members/ID` with the value `name=url`.
+//!
+//! Invariant: the initial members are the first `size` keys by create revision, so every member computes the same list.
 
 use std::time::Duration;
 
@@ -22,12 +25,11 @@ use tonic::{Code, Request, Status};
 use super::DiscoveryError;
 use crate::transport::channel::{cause, channel};
 
-/// Between two looks for founders, and after the first failure.
+/// The interval for polling the registrations, and the initial retry backoff.
 const PAUSE: Duration = Duration::from_millis(250);
-/// After many failures.
 const PAUSE_MAX: Duration = Duration::from_secs(8);
 
-/// Why an attempt ended.
+/// The reason an attempt failed.
 #[derive(Debug, thiserror::Error)]
 enum Setback {
     #[error(transparent)]
@@ -38,7 +40,7 @@ enum Setback {
 
 impl From<Status> for Setback {
     fn from(status: Status) -> Self {
-        // A token from before a change of users has the code of a wrong password.
+        // A token from before an auth change fails with the same code as a wrong password, but a retry fixes it.
         let is_outdated = status.message().ends_with("revision of auth store is old");
         match status.code() {
             Code::PermissionDenied | Code::InvalidArgument if !is_outdated => {
@@ -49,7 +51,8 @@ impl From<Status> for Setback {
     }
 }
 
-/// Registers this member, and waits for the service and for the others as long as it takes. Answers them as `--initial-cluster` would.
+/// Registers this member and waits indefinitely for the service and the other members. Returns them in
+/// `--initial-cluster` format.
 pub(super) async fn founders(service: &Service, asked: &StartOptions) -> Result<String, DiscoveryError> {
     if asked.state == ClusterState::Existing {
         return Err(DiscoveryError::Joining);
@@ -71,7 +74,7 @@ pub(super) async fn founders(service: &Service, asked: &StartOptions) -> Result<
     }
 }
 
-/// The keys of one cluster, at one member of the service.
+/// One cluster's discovery keys, accessed through one endpoint of the service.
 struct Registry {
     kv: KvClient<Channel>,
     auth_token: Option<AsciiMetadataValue>,
@@ -85,7 +88,7 @@ impl Registry {
         let (channel, mut auth_token) = (channel(url, tls, service.timeouts), None);
         if let Some(Login { name, password }) = service.login.clone() {
             match AuthClient::new(channel.clone()).authenticate(pb::AuthenticateRequest { name, password }).await {
-                // Authentication is off there.
+                // The service has authentication disabled.
                 Err(status) if status.code() == Code::FailedPrecondition => {}
                 answer => auth_token = answer?.get_ref().token.parse().ok(),
             }
@@ -128,7 +131,7 @@ impl Registry {
         Ok(text(&found.value).parse().ok().filter(|size| *size > 0).ok_or(DiscoveryError::BadSize { key })?)
     }
 
-    /// Keys and values of those who registered first. What is no `name=url` does not count, as for etcd.
+    /// The keys and values of the first `size` registrations. As in etcd, values that are not `name=url` are skipped.
     async fn first(&self, size: usize) -> Result<Vec<(String, String)>, Setback> {
         let mut all = self.range(format!("{}/members/", self.prefix), format!("{}/members0", self.prefix)).await?;
         all.sort_by_key(|kv| kv.create_revision);
@@ -150,7 +153,7 @@ impl Registry {
     }
 }
 
-/// Two founders of one name would be taken for one member with two URLs.
+/// Rejects duplicate names, which would be parsed as one member with two URLs.
 fn check(founders: &[(String, String)], (own_key, own_name): (&str, &str)) -> Result<(), DiscoveryError> {
     let mut names = vec![own_name.to_owned()];
     for (key, urls) in founders.iter().filter(|(key, _)| key != own_key) {

@@ -1,6 +1,7 @@
-//! Founders from the SRV records of a domain.
+//! Discovers the initial members from a domain's SRV records.
 //!
-//! Invariant: every record is a founder, whether its host can be found yet or not. The cluster's id comes from the whole list, so members that left some out would found different clusters.
+//! Invariant: every record is an initial member, whether or not its host resolves yet. The cluster ID is derived from
+//! the whole list, so members that omitted records would bootstrap different clusters.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,16 +17,16 @@ use tokio::time::{Instant, sleep, timeout};
 use super::DiscoveryError;
 use crate::transport::resolver::Names;
 
-/// How long records and names may take to appear, and the time between two looks.
+/// How long to wait for records and host names to appear, and the interval between attempts.
 const PATIENCE: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_secs(1);
-/// For one answer. The second name server is asked after five seconds.
+/// The timeout for one lookup. The resolver tries the second name server after five seconds.
 const LOOKUP: Duration = Duration::from_secs(12);
 
-/// The scheme of some members, and the name of their records.
+/// A URL scheme and the SRV name of the members that use it.
 type RecordSet = (&'static str, String);
 
-/// As `--initial-cluster` would have them.
+/// Returns the initial members in `--initial-cluster` format.
 pub(super) async fn founders(domain: &str, suffix: &str, asked: &StartOptions) -> Result<String, DiscoveryError> {
     let dash = if suffix.is_empty() { "" } else { "-" };
     let name = |service| {
@@ -47,7 +48,7 @@ pub(super) async fn founders(domain: &str, suffix: &str, asked: &StartOptions) -
     }
 }
 
-/// One of the sets is enough, as for etcd: name servers answer in many ways for the one that is not there.
+/// As in etcd, one record set is enough, because name servers report a missing set in many different ways.
 async fn listed(sets: &[RecordSet]) -> Result<Vec<Url>, DiscoveryError> {
     let (mut urls, mut causes) = (BTreeSet::new(), Vec::new());
     for found in join_all(sets.iter().map(records)).await {
@@ -66,7 +67,7 @@ async fn records((scheme, name): &RecordSet) -> Result<Vec<Url>, String> {
     targets.iter().map(url).collect()
 }
 
-/// Gives this member's URLs its name. The others have numbers until they tell theirs, as in etcd.
+/// Assigns this member's name to its own URLs. As in etcd, the others are numbered until they publish their names.
 async fn named(listed: &[Url], asked: &StartOptions, names: &Names) -> Result<String, DiscoveryError> {
     let mut own = Vec::new();
     for advertised in &asked.advertise_peer_urls {
@@ -81,7 +82,7 @@ async fn named(listed: &[Url], asked: &StartOptions, names: &Names) -> Result<St
     Ok(listed.iter().zip(numbers).map(founder).collect::<Vec<_>>().join(","))
 }
 
-/// The listed URL that is the same text, or else the same place.
+/// Finds the listed URL that equals `advertised`, or else has its scheme and resolves to one of its addresses.
 async fn find<'a>(advertised: &Url, listed: &'a [Url], names: &Names) -> Option<&'a Url> {
     if let Some(same) = listed.iter().find(|url| *url == advertised) {
         return Some(same);

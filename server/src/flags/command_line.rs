@@ -1,9 +1,14 @@
-//! The command line, by the rules of Go's flag package.
+//! Parses the command line by the rules of Go's `flag` package.
 //!
-//! Invariant: what Go refuses is refused here with the same line, and what Go takes means the same. The rules differ from those of a
-//! GNU-like parser in ways that scripts rely on – one dash or two, `-x=v` or `-x v`, a switch takes its value only behind `=`, the
-//! last of a repeated flag wins, the first bare word ends it all – and clap cannot be talked into them. So the table is walked by these
-//! few lines, and clap only prints the help (`help.rs`).
+//! Invariant: whatever Go rejects is rejected here with the same message, and whatever Go accepts means the same here.
+//!
+//! The rules differ from GNU conventions in ways that scripts rely on:
+//! - A flag has one dash or two, and its value is given as `-x=v` or `-x v`.
+//! - A boolean flag takes a value only after `=`.
+//! - The last occurrence of a repeated flag wins.
+//! - The first non-flag argument ends parsing.
+//!
+//! clap cannot be configured to behave this way, so it only renders the help (`help.rs`).
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
@@ -13,56 +18,49 @@ use detcd_io::boot::url::escape_non_utf8;
 use super::settings::{Settings, Source};
 use super::table::{FLAGS, Kind, position};
 
-/// What the command line asks for besides values.
+/// The action that the command line requests.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Invocation {
-    /// `-h`, `-help`: the help, and nothing else.
+    /// `-h` or `-help`: print only the help.
     Help,
-    /// A start, unless a word was left over.
+    /// Start a member, unless there is a stray argument.
     Start {
-        /// The first word that is no flag.
+        /// The first argument that is not a flag.
         left_over: Option<String>,
     },
 }
 
-/// A command line that Go's flag package refuses. Exit code 2.
+/// A command line that Go's `flag` package rejects. Exit code 2.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum FlagFault {
-    /// No such flag.
     #[error("flag provided but not defined: -{0}")]
     NotDefined(String),
     /// Three dashes, or no name before `=`.
     #[error("bad flag syntax: {0}")]
     Syntax(String),
-    /// The last word is a flag that wants a value.
+    /// The last argument is a flag that needs a value.
     #[error("flag needs an argument: -{0}")]
     NoValue(&'static str),
-    /// A value of the wrong kind.
+    /// A value of the wrong type.
     #[error("invalid value {value:?} for flag -{name}: {cause}")]
     Value {
-        /// The value.
         value: String,
-        /// The flag.
         name: &'static str,
-        /// What is wrong.
         cause: String,
     },
-    /// A switch that is neither true nor false.
+    /// A boolean flag whose value is neither true nor false.
     #[error("invalid boolean value {value:?} for -{name}: {cause}")]
     Switch {
-        /// The value.
         value: String,
-        /// The flag.
         name: &'static str,
-        /// What is wrong.
         cause: String,
     },
 }
 
-/// Reads the words after the program's name into the settings.
+/// Parses the arguments after the program name into `settings`.
 ///
 /// # Errors
-/// The first word that cannot be taken.
+/// The first invalid argument.
 pub fn read(words: &[impl AsRef<OsStr>], settings: &mut Settings) -> Result<Invocation, FlagFault> {
     let mut words = words.iter().map(AsRef::as_ref);
     while let Some(bytes) = words.next() {

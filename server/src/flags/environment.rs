@@ -1,7 +1,9 @@
-//! The environment: a variable for each flag, and a warning for every other variable that looks like one.
+//! Reads flags from `ETCD_*` environment variables, and warns about unknown ones.
 //!
-//! Invariant: a variable and a flag never contradict each other silently; an empty variable says nothing. Unknown variables are only warned about, because
-//! orchestrators inject them; their values are not logged, since nobody knows what they hold.
+//! Invariant: a conflict between a variable and a flag is never silent. An empty variable counts as unset.
+//!
+//! Unknown variables only cause a warning, because orchestrators inject them. Their values are not logged, because they
+//! may be secrets.
 
 use std::ffi::{OsStr, OsString};
 
@@ -12,33 +14,29 @@ use super::settings::{Settings, Source};
 use super::table::FLAGS;
 use crate::log::{Line, Severity};
 
-/// A variable that cannot be used. Exit code 1.
+/// An invalid environment variable. Exit code 1.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum EnvironmentFault {
-    /// The flag is on the command line as well.
+    /// The flag is also set on the command line.
     #[error(
         "conflicting environment variable is shadowed by corresponding command-line flag (either unset environment variable or disable flag))"
     )]
     Shadowed {
-        /// The variable.
         variable: String,
     },
-    /// A value of the wrong kind.
+    /// A value of the wrong type.
     #[error("invalid value {value:?} for {variable}: {cause}")]
     Value {
-        /// The value.
         value: String,
-        /// The variable.
         variable: String,
-        /// What is wrong.
         cause: String,
     },
 }
 
-/// Reads the environment into the settings. `--version` cannot come from there.
+/// Reads the environment into `settings`. `--version` cannot be set this way.
 ///
 /// # Errors
-/// A variable that contradicts a flag, or else the last one (by its flag's name) whose value is wrong.
+/// A variable that conflicts with a flag, or else the last one (in order of flag names) with an invalid value.
 pub fn read(
     variables: &[(String, OsString)],
     settings: &mut Settings,
@@ -97,5 +95,5 @@ fn shown_bytes(name: &str, value: &OsStr) -> String {
     shown(name, &escape_non_utf8(value))
 }
 
-/// Would print the version and exit, if it were taken.
+/// Ignored, because it would make the process print its version and exit.
 const VERSION: &str = "ETCD_VERSION";

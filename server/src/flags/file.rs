@@ -1,7 +1,8 @@
-//! The configuration file: YAML whose keys are the flags' names, some of them under a section.
+//! Reads the YAML config file. Its keys are the flag names, some of them nested in sections.
 //!
-//! Invariant: where there is a file, it is the only source. Unknown keys are warned about and otherwise without effect, as in etcd; a
-//! known key with a value of the wrong type is refused, since it would not mean what its author thinks. An empty value is none.
+//! Invariant: if there is a file, it is the only source. Unknown keys cause a warning and, as in etcd, have no effect.
+//! A known key with a value of the wrong type is an error, because it would not mean what its author intended. An empty
+//! value counts as unset.
 
 use std::collections::BTreeMap;
 
@@ -11,21 +12,20 @@ use super::value::{Value, parse_duration};
 use super::yaml::{self, Meaning, Node, Scalar};
 use crate::log::{Line, Severity};
 
-/// A configuration file that cannot be used. Exit code 1.
+/// An unreadable or invalid config file. Exit code 1.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum FileFault {
-    /// It cannot be read.
+    /// The file cannot be read.
     #[error("open {path}: {cause}")]
     Open {
-        /// Its path.
         path: String,
-        /// What the system said.
+        /// The OS error.
         cause: String,
     },
-    /// It is not YAML.
+    /// The file is not valid YAML.
     #[error("error converting YAML to JSON: yaml: {0}")]
     Yaml(String),
-    /// It is YAML, but no mapping.
+    /// The top-level value is not a mapping.
     #[error(
         "error unmarshaling JSON: while decoding JSON: json: cannot unmarshal {0} into Go value of type embed.configYAML"
     )]
@@ -35,32 +35,29 @@ pub enum FileFault {
         "error unmarshaling JSON: while decoding JSON: json: cannot unmarshal {found} into Go struct field configYAML.Config.{key} of type {wanted}{hint}"
     )]
     Type {
-        /// What is there.
+        /// The type that was found.
         found: String,
-        /// Where it is.
         key: String,
-        /// What has to be there.
+        /// The Go type that was expected.
         wanted: &'static str,
-        /// What to write instead, if that is plain.
+        /// A suggested correction; empty if there is no obvious one.
         hint: String,
     },
-    /// A URL that is none.
+    /// An invalid URL.
     #[error("unexpected error setting up {key}: {cause}")]
     Url {
-        /// The key.
         key: String,
-        /// What is wrong.
         cause: String,
     },
-    /// A feature gate that is none.
+    /// An invalid feature gate.
     #[error("{0}")]
     Gate(String),
 }
 
-/// Reads a file's bytes into the settings.
+/// Parses a config file into `settings`.
 ///
 /// # Errors
-/// The first thing that cannot be taken.
+/// The first invalid element.
 pub fn read(bytes: &[u8], settings: &mut Settings, lines: &mut Vec<Line>) -> Result<(), FileFault> {
     match yaml::read(bytes).map_err(FileFault::Yaml)? {
         None => Ok(()),
@@ -70,7 +67,8 @@ pub fn read(bytes: &[u8], settings: &mut Settings, lines: &mut Vec<Line>) -> Res
     }
 }
 
-/// Reads one level. The names in the table bound the depth. Of one key in several letter cases the last by the alphabet counts, as in etcd.
+/// Reads one mapping. The keys in the flag table bound the recursion depth. Keys are case-insensitive; as in etcd, of
+/// several spellings the last in sort order wins.
 fn section(
     above: &str,
     entries: &BTreeMap<String, Node>,
@@ -104,12 +102,12 @@ fn section(
     Ok(())
 }
 
-/// Whether a known key lies in this section.
+/// Whether the key `known` is inside this section.
 fn is_inside(known: &str, section: &str) -> bool {
     known.as_bytes().get(section.len()) == Some(&b'.') && known[..section.len()].eq_ignore_ascii_case(section)
 }
 
-/// Templates write an empty text for what they do not use.
+/// Templates emit an empty string for options that they do not use.
 fn is_unset(node: &Node) -> bool {
     match node {
         Node::Scalar(scalar) => scalar.text.is_empty() || scalar.resolve() == Meaning::Null,
@@ -134,7 +132,7 @@ fn set(place: usize, node: &Node, settings: &mut Settings) -> Result<(), FileFau
             }
             (Kind::Int | Kind::Int64, Meaning::Whole(number)) => i64::try_from(number).ok().map(Value::Signed),
             (Kind::Duration, Meaning::Whole(nanos)) => i64::try_from(nanos).ok().map(Value::Duration),
-            // Whether a choice is one of the lawful ones is looked at with everything else, later.
+            // Validation checks later whether the value is one of the choices.
             (Kind::OneOf(_) | Kind::SomeOf(_), _) => Some(Value::Text(scalar.text.clone())),
             (Kind::Text | Kind::Urls | Kind::Origins | Kind::Gates, _) => {
                 return set_text(place, &scalar.text, settings);
@@ -161,7 +159,7 @@ fn key_of(flag: &Flag) -> String {
     flag.yaml.unwrap_or(flag.name).to_owned()
 }
 
-/// A value of the wrong type, with what to write instead where that is plain.
+/// The error for a value of the wrong type, with a suggested correction where one is obvious.
 fn wrong(flag: &Flag, node: &Node) -> FileFault {
     let hint = match node {
         Node::Scalar(scalar) if flag.kind == Kind::Duration => parse_duration(&scalar.text).map_or_else(
@@ -191,12 +189,12 @@ fn wrong(flag: &Flag, node: &Node) -> FileFault {
     FileFault::Type { found, key: key_of(flag), wanted: type_of(flag), hint }
 }
 
-/// Lists that are lists in YAML too. The host list is one text, as on the command line.
+/// Whether the flag is a sequence in YAML. `host-whitelist` is a comma-separated string, as on the command line.
 fn is_list(flag: &Flag) -> bool {
     matches!(flag.kind, Kind::Texts | Kind::UniqueTexts) && flag.name != "host-whitelist"
 }
 
-/// The texts of a list, without those that are empty.
+/// The non-empty strings of a sequence. Returns `None` if an item is not a scalar.
 fn texts(items: &[Node]) -> Option<Vec<String>> {
     let text = |item: &Node| match item {
         Node::Scalar(scalar) => Some(scalar.text.clone()),

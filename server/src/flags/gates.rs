@@ -1,31 +1,31 @@
-//! The feature gates of etcd 3.7: which there are, and which are on after all that was said.
+//! The feature gates of etcd 3.7, and how their state is resolved.
 //!
-//! Invariant: the table is complete, so what is not in it is refused as unknown. What each one does is decided in [`crate::config::features`].
+//! Invariant: the table is complete, so any other gate is rejected as unknown. [`crate::config::features`] determines
+//! each gate's effect.
 
 use std::collections::BTreeMap;
 
-/// One gate.
+/// A feature gate.
 #[derive(Clone, Copy, Debug)]
 pub struct Gate {
-    /// Its name.
     pub name: &'static str,
-    /// How far etcd has come with it.
+    /// The gate's maturity in etcd.
     pub stage: Stage,
-    /// Whether it is on if nobody says anything.
+    /// Whether the gate is enabled by default.
     pub is_on: bool,
 }
 
-/// How far etcd has come with a feature.
+/// The maturity of a feature in etcd.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Stage {
-    /// Off at first.
+    /// Disabled by default.
     Alpha,
-    /// On at first.
+    /// Enabled by default.
     Beta,
 }
 
 impl Stage {
-    /// Its name in metrics.
+    /// The value of the metric label.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -34,7 +34,7 @@ impl Stage {
         }
     }
 
-    /// The gate that stands for all of it.
+    /// The gate that sets all gates of this stage.
     const fn all(self) -> &'static str {
         match self {
             Self::Alpha => "AllAlpha",
@@ -51,7 +51,7 @@ const fn beta(name: &'static str) -> Gate {
     Gate { name, stage: Stage::Beta, is_on: true }
 }
 
-/// All of them.
+/// All gates, sorted by name.
 pub const GATES: &[Gate] = &[
     alpha("AllAlpha"),
     Gate { is_on: false, ..beta("AllBeta") },
@@ -66,7 +66,7 @@ pub const GATES: &[Gate] = &[
     beta("TxnModeWriteWithSharedBuffer"),
 ];
 
-/// Whether each gate is on, if these were set: what was said of a gate itself counts more than what was said of all of its stage.
+/// Resolves the state of every gate. A gate's own setting overrides `AllAlpha` and `AllBeta`.
 #[must_use]
 pub fn resolve(set: &BTreeMap<&'static str, bool>) -> BTreeMap<&'static str, bool> {
     let is_on = |gate: &Gate| {

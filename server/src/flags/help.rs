@@ -1,7 +1,7 @@
-//! What `--help`, `--version` and a mistyped flag print.
+//! The output of `--help` and `--version`, and the usage text for flag errors.
 //!
-//! Invariant: the help is made from the table, so no flag can be missing from it. clap lays it out; it parses nothing here
-//! (`command_line.rs` says why).
+//! Invariant: the help is generated from the flag table, so no flag can be missing. clap only formats it;
+//! `command_line.rs` explains why it does not parse.
 
 use std::fmt::Write as _;
 
@@ -10,7 +10,7 @@ use clap::{Arg, Command};
 use super::table::{FLAGS, Flag, Support};
 use crate::context::VERSION;
 
-/// All flags, for stdout.
+/// The help text with all flags, for stdout.
 #[must_use]
 pub fn help() -> String {
     let listed = FLAGS.iter().filter(|flag| !flag.help.is_empty());
@@ -25,7 +25,7 @@ pub fn help() -> String {
     command.render_help().to_string()
 }
 
-/// What to do instead, for stderr after a mistake.
+/// The short usage text, for stderr after a flag error.
 #[must_use]
 pub fn usage() -> &'static str {
     "Usage:
@@ -44,7 +44,7 @@ pub fn usage() -> &'static str {
 "
 }
 
-/// The four lines of `--version`, in etcd's shape. `arch` is Go's name of the architecture.
+/// The four lines of `--version`, in etcd's format. `arch` is Go's name for the architecture.
 #[must_use]
 pub fn version(arch: &str) -> String {
     let mut text = format!("etcd Version: {VERSION}\n");

@@ -1,10 +1,11 @@
-//! Flags, environment variables and the configuration file of etcd, read by etcd's rules.
+//! Parses etcd's flags, environment variables and config file by etcd's rules.
 //!
-//! Invariant: the sources differ only in how a text gets here; what a value may look like is said once ([`value`]), and which flags
-//! there are is said once ([`table`]). What the values mean together is decided afterwards, in [`crate::config`].
+//! Invariant: the sources differ only in how they supply a string. [`table`] alone defines the flags, and [`value`]
+//! alone defines their syntax. [`crate::config`] interprets the values afterwards.
 //!
-//! Reading order: [`table`], [`gates`], [`value`], [`settings`]; the sources [`command_line`], [`environment`], [`mod@file`] (with `yaml`); what is printed:
-//! [`help`], [`redact`].
+//! - Definitions: [`table`], [`gates`], [`value`], [`settings`]
+//! - Sources: [`command_line`], [`environment`], [`mod@file`] (with `yaml`)
+//! - Output: [`help`], [`redact`]
 
 pub mod command_line;
 pub mod environment;

@@ -1,11 +1,10 @@
-//! What may be logged of the command line and the environment.
+//! Redacts secrets from the command line and the environment before they are logged.
 //!
-//! Invariant: a value that opens something is not written to a log, whether the flag that carries it is spelled well or not: names decide,
-//! not the table. A user and password inside a URL go as well.
+//! Invariant: a credential is never logged, even if its flag is misspelled: redaction matches on the name and does not
+//! use the flag table. Credentials inside URLs are redacted too.
 
 use detcd_io::boot::url::escape_non_utf8;
 
-/// Stands where a secret was.
 const REDACTED: &str = "<redacted>";
 
 /// This process's command line as text, without secrets.
@@ -14,7 +13,7 @@ pub fn redacted_command_line() -> Vec<String> {
     redacted_args(&std::env::args_os().map(|word| escape_non_utf8(&word)).collect::<Vec<_>>())
 }
 
-/// The words of a command line, fit for a log.
+/// Redacts secrets from command-line arguments.
 #[must_use]
 pub fn redacted_args(words: &[String]) -> Vec<String> {
     let mut follows = false;
@@ -38,7 +37,7 @@ pub fn redacted_args(words: &[String]) -> Vec<String> {
         .collect()
 }
 
-/// The value of a flag, fit for a log.
+/// Redacts secrets from a flag's value.
 #[must_use]
 pub fn shown(name: &str, value: &str) -> String {
     if is_secret(name) { REDACTED.to_owned() } else { without_user(value) }

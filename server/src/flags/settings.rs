@@ -1,7 +1,7 @@
-//! The values of all flags and where each came from.
+//! The value and source of every flag.
 //!
-//! Invariant: there is a value for every row of the table at any time – the default until a source says otherwise – so nobody
-//! downstream asks whether something was set, except where etcd's rules themselves do.
+//! Invariant: every flag always has a value, which is the default until a source sets it. Callers therefore never check
+//! whether a flag is set, except where etcd's own rules do.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -14,16 +14,12 @@ use super::redact;
 use super::table::{FLAGS, Flag, Kind, position};
 use super::value::{Value, defaults};
 
-/// Who said it.
+/// Where a flag's value came from.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Source {
-    /// Nobody: the default.
     Default,
-    /// The command line.
     CommandLine,
-    /// An environment variable.
     Environment,
-    /// The configuration file.
     File,
 }
 
@@ -32,7 +28,7 @@ pub enum Source {
 pub struct Settings {
     values: Vec<Value>,
     sources: Vec<Source>,
-    /// The original bytes of values that are not UTF-8, by their place in the table. Paths are taken from here.
+    /// The original bytes of values that are not UTF-8, by index in the flag table. Paths are read from here.
     non_utf8: BTreeMap<usize, OsString>,
 }
 
@@ -43,14 +39,14 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// Reads a text as the value of a flag and keeps it. An empty one is none: templates write it for what they do not use.
+    /// Parses and stores a flag's value. An empty string counts as unset, because templates emit it for unused options.
     ///
     /// # Errors
-    /// The cause, in etcd's words; the value stays what it was.
+    /// etcd's error text. The previous value is kept.
     pub fn set(&mut self, place: usize, text: &str, source: Source) -> Result<(), String> {
         let flag = &FLAGS[place];
         if text.is_empty() && !flag.takes_empty() {
-            // As in etcd, an empty list of these does not take back what was said before.
+            // As in etcd, an empty URL or gate list does not reset an earlier value.
             if !matches!(flag.kind, Kind::Urls | Kind::Gates) {
                 self.put(place, Value::default_of(flag), Source::Default);
             }
@@ -73,7 +69,7 @@ impl Settings {
         Ok(())
     }
 
-    /// Keeps a value.
+    /// Stores an already parsed value.
     pub fn put(&mut self, place: usize, value: Value, source: Source) {
         self.values[place] = value;
         self.sources[place] = source;
@@ -85,38 +81,36 @@ impl Settings {
         FLAGS.iter().zip(&self.values)
     }
 
-    /// Each flag that somebody set, as `name=value`, without secrets.
+    /// Every flag that was set, as `name=value`, with secrets redacted.
     #[must_use]
     pub fn redacted(&self) -> Vec<String> {
         let set = self.iter().filter(|(flag, _)| self.is_set(flag.name));
         set.map(|(flag, value)| format!("{}={}", flag.name, redact::shown(flag.name, &value.text()))).collect()
     }
 
-    /// Who set a flag.
     #[must_use]
     pub fn source(&self, name: &str) -> Source {
         self.sources[place_of(name)]
     }
 
-    /// Whether anybody set a flag.
+    /// Whether any source set the flag.
     #[must_use]
     pub fn is_set(&self, name: &str) -> bool {
         self.source(name) != Source::Default
     }
 
-    /// The value of a flag.
     #[must_use]
     pub fn value(&self, name: &str) -> &Value {
         &self.values[place_of(name)]
     }
 
-    /// A text with its original bytes.
+    /// The original bytes of a string flag.
     #[must_use]
     pub fn bytes(&self, name: &str) -> &OsStr {
         self.non_utf8.get(&place_of(name)).map_or_else(|| self.text(name).as_ref(), OsString::as_os_str)
     }
 
-    /// A path, unless it is empty.
+    /// A flag's value as a path, or `None` if it is empty.
     #[must_use]
     pub fn path(&self, name: &str) -> Option<PathBuf> {
         Some(self.bytes(name)).filter(|path| !path.is_empty()).map(PathBuf::from)
@@ -134,7 +128,7 @@ impl Settings {
         paths
     }
 
-    /// A text. Never use it as a path: see [`Self::path`].
+    /// The value of a string flag. Never use it as a path: see [`Self::path`].
     #[must_use]
     pub fn text(&self, name: &str) -> &str {
         match self.value(name) {
@@ -143,7 +137,7 @@ impl Settings {
         }
     }
 
-    /// A switch.
+    /// The value of a boolean flag.
     #[must_use]
     pub fn switch(&self, name: &str) -> bool {
         match self.value(name) {
@@ -152,7 +146,6 @@ impl Settings {
         }
     }
 
-    /// A number without a sign.
     #[must_use]
     pub fn unsigned(&self, name: &str) -> u64 {
         match self.value(name) {
@@ -161,7 +154,6 @@ impl Settings {
         }
     }
 
-    /// A number with a sign.
     #[must_use]
     pub fn signed(&self, name: &str) -> i64 {
         match self.value(name) {
@@ -170,7 +162,7 @@ impl Settings {
         }
     }
 
-    /// Nanoseconds.
+    /// The value of a duration flag, in nanoseconds.
     #[must_use]
     pub fn nanos(&self, name: &str) -> i64 {
         match self.value(name) {
@@ -179,7 +171,6 @@ impl Settings {
         }
     }
 
-    /// URLs.
     #[must_use]
     pub fn urls(&self, name: &str) -> &[Url] {
         match self.value(name) {
@@ -188,7 +179,7 @@ impl Settings {
         }
     }
 
-    /// Texts.
+    /// The value of a string list flag.
     #[must_use]
     pub fn texts(&self, name: &str) -> &[String] {
         match self.value(name) {

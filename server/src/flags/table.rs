@@ -1,9 +1,10 @@
-//! Every flag of etcd 3.7 and of detcd, one row each: its name, its kind, its default, and whether detcd does something with it yet.
+//! The table of all flags of etcd 3.7 and detcd: name, type, default, help, and whether the flag has an effect.
 //!
-//! Invariant: the table is complete, so a flag that is not in it is not a flag of etcd. What a row says is what the binary answers, and what
-//! docs/compatibility.md tells (a test compares them): `later` is accepted at its default and refused by name otherwise, since an option that
-//! would be ignored is worse than one that is missing; `no_effect` is for what means nothing here, and the log says so. The variable's name
-//! follows from the flag's; the key in the configuration file is the same name unless the row says otherwise.
+//! Invariant: the table is complete, so a flag that is not in it is not an etcd flag. It drives the binary's behavior,
+//! and a test checks docs/compatibility.md against it.
+//!
+//! `no_effect` marks flags that are meaningless in detcd; setting one logs a warning. The environment variable's name
+//! is derived from the flag's name. The config file key equals the flag's name unless the row overrides it.
 
 use self::Group::{Auth, Clustering, Logging, Member, Other, Security, Tuning, Unsafe};
 use self::Kind::{
@@ -11,33 +12,31 @@ use self::Kind::{
     Urls,
 };
 
-/// One flag.
+/// A flag definition.
 #[derive(Clone, Copy, Debug)]
 pub struct Flag {
     /// The name, without dashes.
     pub name: &'static str,
-    /// What its values look like.
     pub kind: Kind,
-    /// The default, as it would be typed.
+    /// The default, in command-line syntax.
     pub default: &'static str,
-    /// Whether it does something.
     pub support: Support,
-    /// Other spellings that mean the default.
+    /// Other values that are equivalent to the default.
     pub also: &'static [&'static str],
-    /// Its key in the configuration file, dots between levels; `None` if it cannot be set there.
+    /// The config file key, with dots between nesting levels. `None` if the flag cannot be set in a file.
     pub yaml: Option<&'static str>,
-    /// Where it is listed in the help.
+    /// The section of the help that lists the flag.
     pub group: Group,
-    /// One line for the help; empty for a flag that is not listed.
+    /// The help text; empty for a hidden flag.
     pub help: &'static str,
 }
 
-/// What the values of a flag look like.
+/// The type of a flag's value.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Kind {
-    /// Any text.
+    /// Any string.
     Text,
-    /// true or false; alone it means true.
+    /// A boolean. Without a value, it is true.
     Bool,
     /// Go's `uint`.
     Uint,
@@ -51,56 +50,52 @@ pub enum Kind {
     Int64,
     /// Go's `time.Duration`.
     Duration,
-    /// URLs with commas between them.
+    /// Comma-separated URLs.
     Urls,
-    /// URLs with commas between them, or `*`.
+    /// Comma-separated URLs, or `*`.
     Origins,
-    /// Texts with commas between them, as given.
+    /// Comma-separated strings, in the given order.
     Texts,
-    /// Texts with commas between them, as a set.
+    /// Comma-separated strings, sorted and deduplicated.
     UniqueTexts,
-    /// One of these.
+    /// One of the given choices.
     OneOf(&'static [&'static str]),
-    /// Some of these, with commas between them.
+    /// A comma-separated subset of the given choices.
     SomeOf(&'static [&'static str]),
-    /// `name=bool` with commas between them; a repeated flag adds to the one before.
+    /// Comma-separated `name=bool` pairs. Repeating the flag adds to the earlier pairs.
     Gates,
-    /// A flag of old that is taken and has no effect; its value is optional.
+    /// A legacy flag that is accepted and has no effect. Its value is optional.
     Ignored,
 }
 
-/// Whether a flag does something.
+/// Whether a flag has an effect.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Support {
-    /// It does.
     Built,
-    /// Every value is taken and changes nothing, for this reason. The log tells it, unless the value is the default.
+    /// Any value is accepted and has no effect, for the given reason. A value other than the default logs a warning.
     NoEffect(&'static str),
 }
 
-/// A heading in the help.
+/// A section of the help.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Group {
-    /// What one member is.
+    /// Settings of a single member.
     Member,
-    /// How members find each other.
+    /// Cluster bootstrap and discovery.
     Clustering,
-    /// Certificates and who may connect.
+    /// TLS and access control.
     Security,
-    /// Users and tokens.
+    /// Authentication tokens and password hashing.
     Auth,
-    /// Log lines.
     Logging,
-    /// Everything that makes it faster, slower or chattier.
+    /// Performance and observability.
     Tuning,
-    /// What costs data.
+    /// Flags that can lose data.
     Unsafe,
-    /// The rest.
     Other,
 }
 
 impl Group {
-    /// The heading.
     #[must_use]
     pub const fn title(self) -> &'static str {
         match self {
@@ -123,13 +118,14 @@ impl Flag {
         format!("ETCD_{}", self.name.replace('-', "_").to_uppercase())
     }
 
-    /// Whether it stands alone on the command line, its value only behind `=`.
+    /// Whether the flag can be given without a value. It then takes a value only after `=`.
     #[must_use]
     pub const fn is_switch(&self) -> bool {
         matches!(self.kind, Bool | Ignored)
     }
 
-    /// Whether an empty text is a value. For one flag it is: the cluster's identity comes from it, and must be the one that etcd's members compute.
+    /// Whether an empty string is a value and does not mean unset. That is true only of the cluster token: the cluster
+    /// ID is derived from it and must match the one that etcd members compute.
     #[must_use]
     pub fn takes_empty(&self) -> bool {
         self.name == "initial-cluster-token"
@@ -151,7 +147,7 @@ impl Flag {
     }
 }
 
-/// The place of a flag in the table.
+/// The index of a flag in the table.
 #[must_use]
 pub fn position(name: &str) -> Option<usize> {
     FLAGS.iter().position(|flag| flag.name == name)
@@ -171,7 +167,7 @@ const fn ignored(name: &'static str) -> Flag {
     built(name, Ignored, "", Other, "").no_yaml()
 }
 
-/// The table, in the order of etcd's own.
+/// All flags, in the same order as in etcd.
 #[rustfmt::skip]
 pub const FLAGS: &[Flag] = &[
     built("data-dir", Text, "", Member, "where the member keeps its data; <name>.etcd if empty"),

@@ -1,7 +1,7 @@
-//! The values of flags, read by Go's rules: what `strconv`, `time.ParseDuration` and etcd's own list types take and refuse.
+//! Parses flag values by Go's rules: those of `strconv`, `time.ParseDuration` and etcd's own list types.
 //!
-//! Invariant: the causes returned here are the texts etcd prints behind `invalid value "…" for flag -…: `, so that whoever greps for
-//! them finds them.
+//! Invariant: the errors returned here are the texts that etcd prints after `invalid value "…" for flag -…: `, so
+//! searches for them still match.
 
 use std::collections::BTreeMap;
 
@@ -13,26 +13,22 @@ use super::table::{FLAGS, Flag, Kind};
 /// The value of a flag.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Value {
-    /// A text, or a choice.
+    /// A string, or one of a flag's choices.
     Text(String),
-    /// A switch.
     Bool(bool),
-    /// A number without a sign.
     Unsigned(u64),
-    /// A number with a sign.
     Signed(i64),
     /// Nanoseconds.
     Duration(i64),
-    /// Accepted URLs, sorted, each once.
+    /// Valid URLs, sorted and deduplicated.
     Urls(Vec<Url>),
-    /// Texts.
     Texts(Vec<String>),
     /// Feature gates that were set.
     Gates(BTreeMap<&'static str, bool>),
 }
 
 impl Value {
-    /// As it could be typed.
+    /// Formats the value in command-line syntax.
     pub(super) fn text(&self) -> String {
         match self {
             Self::Text(text) => text.clone(),
@@ -46,7 +42,6 @@ impl Value {
         }
     }
 
-    /// The default of a flag.
     #[must_use]
     pub fn default_of(flag: &Flag) -> Self {
         match flag.kind {
@@ -57,10 +52,10 @@ impl Value {
         }
     }
 
-    /// Reads a value. `before` is the value so far, which gates add to.
+    /// Parses a flag's value. `before` is the current value, to which feature gates are added.
     ///
     /// # Errors
-    /// The cause, in etcd's words.
+    /// etcd's error text.
     pub fn parse(flag: &Flag, text: &str, before: &Self) -> Result<Self, String> {
         Ok(match flag.kind {
             Kind::Text => Self::Text(text.to_owned()),
@@ -93,21 +88,21 @@ impl Value {
     }
 }
 
-/// Whether a value is the default of a flag, in any spelling.
+/// Whether a value equals the flag's default or an alias of it.
 #[must_use]
 pub fn is_default(flag: &Flag, value: &Value) -> bool {
     let default = Value::default_of(flag);
     *value == default || flag.also.iter().any(|text| Value::parse(flag, text, &default).as_ref() == Ok(value))
 }
 
-/// Sorted, each once.
+/// Sorts and deduplicates.
 fn unique(mut texts: Vec<String>) -> Vec<String> {
     texts.sort();
     texts.dedup();
     texts
 }
 
-/// The six spellings of each truth.
+/// Parses a boolean like Go's `strconv.ParseBool`.
 #[must_use]
 pub fn parse_bool(text: &str) -> Option<bool> {
     match text {
@@ -117,7 +112,7 @@ pub fn parse_bool(text: &str) -> Option<bool> {
     }
 }
 
-/// A number without a sign: decimal, or with Go's prefixes, underscores between digits.
+/// Parses an unsigned integer: decimal or with one of Go's base prefixes, with optional underscores between digits.
 fn parse_unsigned(text: &str) -> Result<u64, &'static str> {
     let lower = text.to_ascii_lowercase();
     let (radix, digits) = match lower.as_bytes() {
@@ -127,7 +122,7 @@ fn parse_unsigned(text: &str) -> Result<u64, &'static str> {
         [b'0', _, ..] => (8, &lower[1..]),
         _ => (10, lower.as_str()),
     };
-    // Behind a prefix an underscore may come first.
+    // An underscore may directly follow a base prefix.
     let separated = if digits.len() < lower.len() { digits.strip_prefix('_').unwrap_or(digits) } else { digits };
     if separated.split('_').any(str::is_empty) {
         return Err("parse error");
@@ -139,7 +134,7 @@ fn parse_unsigned(text: &str) -> Result<u64, &'static str> {
     u64::from_str_radix(&plain, radix).map_err(|_| "value out of range")
 }
 
-/// etcd's own 32-bit type answers with Go's long texts.
+/// etcd's own 32-bit flag type reports Go's full `strconv` errors.
 fn parse_uint32(text: &str) -> Result<u64, String> {
     let fault = |why: &str| format!("strconv.ParseUint: parsing {text:?}: {why}");
     match parse_unsigned(text) {
@@ -153,10 +148,10 @@ fn parse_signed(text: &str) -> Result<i64, &'static str> {
     i64::try_from(parse_whole(text)?).map_err(|_| "value out of range")
 }
 
-/// A whole number with or without a sign.
+/// Parses an integer with an optional sign.
 ///
 /// # Errors
-/// Go's text.
+/// Go's error text.
 pub fn parse_whole(text: &str) -> Result<i128, &'static str> {
     let number = i128::from(parse_unsigned(text.strip_prefix(['-', '+']).unwrap_or(text))?);
     Ok(if text.starts_with('-') { -number } else { number })
@@ -186,10 +181,10 @@ fn parse_gates(text: &str, before: &Value) -> Result<BTreeMap<&'static str, bool
     Ok(gates)
 }
 
-/// Nanoseconds of a duration as Go writes them: `1h15m`, `-1.5s`, `0`.
+/// Parses a Go duration such as `1h15m`, `-1.5s` or `0` into nanoseconds.
 ///
 /// # Errors
-/// Go's text.
+/// Go's error text.
 pub fn parse_duration(text: &str) -> Result<i64, String> {
     let invalid = || format!("time: invalid duration {text:?}");
     let (sign, mut rest) = match text.as_bytes().first() {
@@ -245,7 +240,7 @@ fn unit_nanos(unit: &str) -> Option<i128> {
     })
 }
 
-/// A duration as Go prints it: `1h15m0s`, `1.5s`, `100ms`, `0s`.
+/// Formats a duration as Go does: `1h15m0s`, `1.5s`, `100ms`, `0s`.
 #[must_use]
 pub fn format_duration(nanos: i64) -> String {
     let sign = if nanos < 0 { "-" } else { "" };
@@ -272,7 +267,7 @@ pub fn format_duration(nanos: i64) -> String {
     }
 }
 
-/// Every default, in the order of the table.
+/// The default of every flag, in table order.
 #[must_use]
 pub fn defaults() -> Vec<Value> {
     FLAGS.iter().map(Value::default_of).collect()

@@ -1,7 +1,8 @@
-//! The YAML of configuration files, as etcd's parser reads it: the first document, in the encoding that its byte order mark tells.
+//! Parses config file YAML as etcd does: only the first document, in the encoding given by its byte order mark.
 //!
-//! Invariant: a value keeps the text it was written as. What an unquoted one may stand for is asked of it ([`Scalar::resolve`]) by whoever knows what is wanted, so that a name like `1.10` or
-//! `off` is never read as something else on the way. The rules are those of YAML 1.1, which etcd's parser follows: `yes` is a switch and `010` is eight.
+//! Invariant: a scalar keeps its source text. Callers that know the expected type interpret an unquoted scalar with
+//! [`Scalar::resolve`], so a name like `1.10` or `off` is never converted on the way. Like etcd's parser, this follows
+//! YAML 1.1: `yes` is a boolean and `010` is eight.
 
 use std::collections::BTreeMap;
 
@@ -9,47 +10,42 @@ use saphyr_parser::{Event, Parser, ScalarStyle, Span, StrInput, Tag};
 
 use super::value::parse_whole;
 
-/// A value.
+/// A YAML node.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Node {
-    /// Anything written as one text.
     Scalar(Scalar),
-    /// A list.
     Sequence(Vec<Self>),
-    /// Keys with their values, sorted; of a key that is there twice the last one counts.
+    /// Entries sorted by key. For a duplicate key, the last value wins.
     Mapping(BTreeMap<String, Self>),
 }
 
-/// One text, and whether it stands for itself.
+/// An unresolved YAML scalar.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Scalar {
-    /// As it was written, without quotes.
+    /// The source text, without quotes.
     pub text: String,
-    /// Whether it is only ever a text: it has quotes, or is marked as one.
+    /// Whether it is always a string, because it is quoted or tagged as one.
     pub is_text: bool,
 }
 
-/// What a scalar stands for.
+/// The resolved value of a scalar.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Meaning {
-    /// Nothing was said.
     Null,
-    /// A switch.
     Bool(bool),
-    /// A whole number, however it is spelled.
+    /// An integer, in any notation.
     Whole(i128),
-    /// Another number.
+    /// Any other number.
     Fraction(f64),
-    /// A text.
     Text,
 }
 
-/// How deep a file may be nested, and how many values it may have once all references are written out.
+/// Limits on the nesting depth, and on the number of nodes after aliases are expanded.
 const DEPTH_MAX: usize = 64;
 const NODES_MAX: usize = 10_000;
 
 impl Scalar {
-    /// What it stands for.
+    /// Resolves the scalar by the rules of YAML 1.1.
     pub(super) fn resolve(&self) -> Meaning {
         if self.is_text {
             return Meaning::Text;
@@ -71,11 +67,11 @@ impl Scalar {
         if let Ok(whole) = parse_whole(&plain) {
             return Meaning::Whole(whole);
         }
-        // Rust takes what YAML does, and the words `inf` and `nan`, too.
+        // Rust's float parser accepts YAML's syntax, but also `inf` and `nan`.
         let is_number =
             plain.bytes().all(|byte| byte.is_ascii_digit() || matches!(byte, b'+' | b'-' | b'.' | b'e' | b'E'));
         match plain.parse::<f64>() {
-            // Beyond this, etcd's parser goes on with an exponent, which no whole number may have.
+            // From 1e21 on, etcd's parser formats the number with an exponent, which is not a valid integer.
             Ok(number) if is_number && number.fract() == 0.0 && number.abs() < 1e21 => Meaning::Whole(number as i128),
             Ok(number) if is_number && number.is_finite() => Meaning::Fraction(number),
             _ => Meaning::Text,
@@ -83,10 +79,10 @@ impl Scalar {
     }
 }
 
-/// Reads the first document; `None` if there is nothing in it.
+/// Parses the first document. Returns `None` if there is none.
 ///
 /// # Errors
-/// What is no text, or no YAML, with its place.
+/// Invalid encoding or invalid YAML, with the line number.
 pub(super) fn read(bytes: &[u8]) -> Result<Option<Node>, String> {
     let text = decode(bytes)?;
     let mut reader = Reader { parser: Parser::new_from_str(&text), anchors: BTreeMap::new(), nodes: 0 };
@@ -99,7 +95,7 @@ pub(super) fn read(bytes: &[u8]) -> Result<Option<Node>, String> {
     }
 }
 
-/// The characters of a file. Windows' editors save UTF-16, or UTF-8 behind a mark; both begin with a mark that says so.
+/// Decodes a file. Windows editors save UTF-16 or UTF-8 with a byte order mark, which identifies the encoding.
 fn decode(bytes: &[u8]) -> Result<String, String> {
     let text = match bytes {
         [0xFF, 0xFE, rest @ ..] => decode_utf16(rest, u16::from_le_bytes)?,
@@ -111,7 +107,7 @@ fn decode(bytes: &[u8]) -> Result<String, String> {
             text.strip_prefix('\u{FEFF}').unwrap_or(text).to_owned()
         }
     };
-    // What the parser would take for the end of the file is among them.
+    // This includes NUL, which the parser would treat as the end of the file.
     match text.find(|letter: char| letter.is_control() && !matches!(letter, '\t' | '\n' | '\r' | '\u{85}')) {
         Some(found) => Err(at(line_of(&text.as_bytes()[..found]), "control characters are not allowed")),
         None => Ok(text),
@@ -124,17 +120,17 @@ fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String
     text.ok().filter(|_| rest.is_empty()).ok_or_else(|| "this begins like UTF-16 text and is none".to_owned())
 }
 
-/// The line that follows these bytes.
+/// The line number at the end of these bytes.
 fn line_of(before: &[u8]) -> usize {
     before.iter().filter(|byte| **byte == b'\n').count() + 1
 }
 
-/// Builds values from the parser's events.
+/// Builds nodes from the parser's events.
 struct Reader<'a> {
     parser: Parser<'a, StrInput<'a>>,
-    /// What can be referred to.
+    /// Completed nodes by anchor ID.
     anchors: BTreeMap<usize, Node>,
-    /// How many values there are so far.
+    /// The number of nodes so far.
     nodes: usize,
 }
 
@@ -147,7 +143,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads the value that begins with this event.
+    /// Reads the node that starts with this event.
     fn node(&mut self, event: Event<'a>, place: Span, depth: usize) -> Result<Node, String> {
         let line = place.start.line();
         self.nodes += 1;
@@ -168,7 +164,7 @@ impl<'a> Reader<'a> {
             }
             _ => return Err(at(line, "a value is missing")),
         };
-        // Zero is no anchor.
+        // Anchor ID 0 means that the node has no anchor.
         if anchor > 0 {
             self.anchors.insert(anchor, node.clone());
         }
@@ -197,7 +193,7 @@ impl<'a> Reader<'a> {
             };
             let (event, place) = self.next()?;
             match self.node(event, place, depth + 1)? {
-                // `<<: *common` stands for the entries that it refers to.
+                // A merge key (`<<: *common`) inserts the entries of the mapping that it refers to.
                 Node::Mapping(others) if key.text == "<<" && !key.is_text => entries.extend(others),
                 value => drop(entries.insert(key.text, value)),
             }
@@ -213,7 +209,7 @@ fn is_text(tag: &Tag) -> bool {
     !tag.is_yaml_core_schema() || tag.suffix == "str"
 }
 
-/// How many values are in a value.
+/// The number of nodes nested in a node.
 fn size(node: &Node) -> usize {
     match node {
         Node::Scalar(_) => 0,

@@ -1,6 +1,6 @@
-//! Runs the `requests` target without a fuzzer: the seeds, then seeded mutations and messages drawn from the schema.
+//! Runs the `requests` target without a fuzzer: the seeds, then seeded mutations and random messages from the schema.
 //!
-//! `INPUTS` sets the number of drawn inputs and `SEED` their seed.
+//! `INPUTS` sets the number of generated inputs, and `SEED` seeds their RNG.
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
@@ -15,7 +15,7 @@ use prost::encoding::{WireType, encode_key, encode_varint};
 use super::wire::{END_HEADERS, HEADERS as HEADERS_FRAME, PREFACE, SETTINGS, find, frame};
 use super::{Members, TIMEOUT};
 
-/// Text in the response to a seed. It shows that the seed reaches its handler.
+/// Text expected in the response to each seed. It shows that the seed reaches its handler.
 const EXPECTED: [(&str, &str); 12] = [
     ("debug-vars", "raft.status"),
     ("gateway-authenticate", "\"token\""),
@@ -64,7 +64,7 @@ const HEADERS: [&str; 12] = [
     "origin: é",
 ];
 
-/// Panics of the members' threads. The runtime catches them, so without this list they would go unnoticed.
+/// Panics on the members' threads. The runtime catches them, so without this list they would go unnoticed.
 static PANICS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 fn record_panics() {
@@ -92,7 +92,7 @@ fn draw_message(rng: &mut Entropy, message: &Message, depth: u32) -> Vec<u8> {
     let mut bytes = Vec::new();
     for field in message.fields {
         let count = match field.name {
-            // Most requests are refused early without a key, or with one of these options.
+            // Most requests are rejected early without a key, or with one of these options.
             "key" | "name" => 1,
             "ignore_value" | "ignore_lease" | "lease" | "revision" => u64::from(rng.draw(0, 3) == 0),
             _ => rng.draw(0, if field.is_repeated { 2 } else { 1 }),
@@ -127,7 +127,7 @@ fn draw_call(rng: &mut Entropy) -> Vec<u8> {
     [head.into_bytes(), draw_message(rng, method.input, 4)].concat()
 }
 
-/// Changes anything behind the two bytes that select transport and member.
+/// Mutates the input after the two bytes that select the transport and the member.
 fn mutate(rng: &mut Entropy, mut input: Vec<u8>, seeds: &[(String, Vec<u8>)]) -> Vec<u8> {
     for _ in 0..rng.draw(1, 3) {
         let from = rng.draw(2, input.len() as u64) as usize;
@@ -167,7 +167,7 @@ fn nested_txns(member: char, depth: usize) -> [Vec<u8>; 3] {
     ]
 }
 
-/// Closes connections while the member still accepts their streams. If one of those leaks, the member cannot stop.
+/// Closes connections while the member is still accepting their streams. If a stream leaks, the member cannot stop.
 fn close_while_streams_begin(members: &Members) {
     let block = b"\x83\x86\x04\x16/etcdserverpb.KV/Range\x41\x01a\x5f\x10application/grpc";
     let (mut preface, mut streams) = (PREFACE.to_vec(), Vec::new());

@@ -1,8 +1,8 @@
 //! Turns a fuzz input into the bytes of one connection.
 //!
-//! The first byte selects the [`Transport`]. If the second is `o`, the input asks for the member without
-//! authentication. Raw transports send the rest as it is. For the others it is a request, for which this module adds the
-//! framing that random bytes would rarely get right:
+//! The first byte selects the [`Transport`]. If the second is `o`, the input targets the member without authentication.
+//! Raw transports send the rest unchanged. For the others the rest is a request, and this module adds the framing that
+//! random bytes would rarely get right:
 //!
 //! ```text
 //! hoPOST /v3/kv/range

@@ -1,8 +1,8 @@
-//! The body of an answer: messages of gRPC from the service, JSON for the client, written as the client takes it.
+//! The gateway's response body: transcodes gRPC messages to JSON as the client reads them.
 //!
-//! Bounds: of a message there is in memory what the service gives at once, and a part of it as JSON.
-//! A message of a stream is gathered whole if the memory budget allows: etcd sends each as one HTTP chunk, and clients
-//! such as etcd3gw parse chunk by chunk.
+//! Memory use is bounded by one frame from the service plus one chunk of JSON. A message of a stream is buffered whole
+//! if the memory budget allows, because etcd sends each as one HTTP chunk and clients such as etcd3gw parse chunk by
+//! chunk.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -20,29 +20,29 @@ use tonic::{Code, Status};
 use super::requests::PREFIX_BYTES;
 use super::status;
 
-/// Bytes of a message that are translated at once.
+/// The number of protobuf bytes transcoded at a time.
 const PART_BYTES: usize = 48 * 1024;
 
-/// What a service answers.
+/// A service's gRPC response body, transcoded to JSON.
 pub(super) struct Answers {
     body: Body,
     method: &'static Method,
-    /// What has come and is not translated.
+    /// Received bytes that are not transcoded yet.
     waiting: Bytes,
-    /// What stands before the next message, as far as it is there.
+    /// The part of the next message's gRPC length prefix received so far.
     prefix: Vec<u8>,
-    /// The message under way.
+    /// Transcodes the current message.
     writer: Option<JsonWriter>,
-    /// The first part, which had to be there before anything was said.
+    /// The first chunk, which is read before the response headers are sent.
     first: Option<Bytes>,
     has_ended: bool,
     patience: Option<Pin<Box<Sleep>>>,
     memory: MemoryBudget,
-    /// The start of a streamed message.
+    /// The JSON of an incomplete streamed message.
     gathered: Option<Gathered>,
 }
 
-/// JSON that stays charged until it is sent.
+/// JSON that stays charged to the memory budget until it is sent.
 struct Gathered {
     json: Vec<u8>,
     charge: Charge,
@@ -55,7 +55,7 @@ impl AsRef<[u8]> for Gathered {
 }
 
 impl Answers {
-    /// The answers in `body`, for a client that waits so long for the last of them.
+    /// Wraps a gRPC response body. `patience` is the client's timeout for the whole response.
     pub(super) fn new(method: &'static Method, body: Body, patience: Option<Duration>, memory: MemoryBudget) -> Self {
         Self {
             body,
@@ -71,20 +71,20 @@ impl Answers {
         }
     }
 
-    /// Waits for the first part, or for an end without one: the answer's status depends on it.
+    /// Waits for the first chunk or the end of the body, which determines the HTTP status.
     ///
     /// # Errors
-    /// There is an error in place of an answer.
+    /// The service returned an error instead of a response.
     pub(super) async fn begin(&mut self) -> Result<(), Status> {
         self.first = poll_fn(|context| self.poll_part(context)).await.transpose()?;
         if !self.method.gives_stream && self.writer.is_none() {
-            // All of it is there, so its length can be told.
+            // The message is complete. Read to the end so that the content length is known.
             while poll_fn(|context| self.poll_part(context)).await.transpose()?.is_some() {}
         }
         Ok(())
     }
 
-    /// Whether there is nothing at all.
+    /// Whether the body has ended and no data is left to send.
     pub(super) const fn is_empty(&self) -> bool {
         self.has_ended && self.first.is_none()
     }
@@ -121,7 +121,8 @@ impl Answers {
         }
     }
 
-    /// What can be sent after `part`: nothing in the middle of a streamed message, unless that exceeds the budget.
+    /// Returns the bytes to send after `part`. In the middle of a streamed message that is nothing, unless buffering
+    /// would exceed the budget.
     fn gather(&mut self, part: Vec<u8>) -> Bytes {
         let is_complete = self.writer.is_none();
         if !self.method.gives_stream || is_complete && self.gathered.is_none() {
@@ -145,7 +146,7 @@ impl Answers {
         Poll::Ready(status.filter(|status| status.code() != Code::Ok).map(Err))
     }
 
-    /// Translates a part of what waits.
+    /// Transcodes one chunk of the pending bytes.
     fn translate(&mut self) -> Result<Vec<u8>, Malformed> {
         let (mut out, mut left) = (Vec::new(), PART_BYTES);
         while !self.waiting.is_empty() && left > 0 {
@@ -188,7 +189,7 @@ impl HttpBody for Answers {
         self.poll_part(context).map(|part| {
             Some(match part? {
                 Ok(part) => Ok(Frame::data(part)),
-                // A stream can tell it in a line of its own; anything else breaks off.
+                // A stream reports the error as its last line. Any other response is aborted.
                 Err(status) if self.method.gives_stream => Ok(Frame::data(status::last_line(&status).into())),
                 Err(status) => Err(status),
             })
@@ -220,7 +221,7 @@ mod tests {
         [&[0][..], &(message.encoded_len() as u32).to_be_bytes(), &message.encode_to_vec()].concat()
     }
 
-    /// What a service answers in pieces of this size, and at last with this code.
+    /// A service response that arrives in chunks of `size` bytes and ends with this gRPC status code.
     fn answers(method: &str, bytes: &[u8], size: usize, code: &'static str) -> Answers {
         let method = METHODS.iter().find(|known| known.path.ends_with(method)).unwrap();
         let pieces = bytes.chunks(size).map(|piece| Frame::data(Bytes::copy_from_slice(piece)));

@@ -1,4 +1,4 @@
-//! What of a request's headers goes on to the services.
+//! Selects and converts the HTTP request headers that are forwarded to the gRPC services.
 
 use std::time::Duration;
 
@@ -7,13 +7,13 @@ use tonic::Status;
 
 const TIMEOUT: &str = "grpc-timeout";
 const PREFIX: &str = "grpc-metadata-";
-/// The units of a time, with their nanoseconds.
+/// The units of `grpc-timeout`, in nanoseconds.
 const UNITS: [(char, u128); 6] =
     [('n', 1), ('u', 1_000), ('m', 1_000_000), ('S', 1_000_000_000), ('M', 60_000_000_000), ('H', 3_600_000_000_000)];
-/// What eight digits can say.
+/// gRPC allows at most eight digits.
 const COUNT_MAX: u128 = 99_999_999;
 
-/// The headers of the request to a service, and how long its client waits.
+/// Returns the headers for the gRPC request, and the client's timeout.
 pub(super) fn forwarded(headers: &HeaderMap) -> Result<(HeaderMap, Option<Duration>), Status> {
     let mut forwarded = HeaderMap::from_iter([
         (CONTENT_TYPE, HeaderValue::from_static("application/grpc")),
@@ -36,17 +36,17 @@ pub(super) fn forwarded(headers: &HeaderMap) -> Result<(HeaderMap, Option<Durati
     Ok((forwarded, patience))
 }
 
-/// Names that say something about the request to the service itself.
+/// Whether gRPC or HTTP reserves this header name, so that it must not be forwarded as metadata.
 fn is_of_grpc(name: &str) -> bool {
     name.starts_with("grpc-") || ["content-type", "te", "user-agent", "host", "connection"].contains(&name)
 }
 
-/// The time in a header; zero means none.
+/// Parses a `grpc-timeout` header. Zero means no timeout.
 fn patience(header: &HeaderValue) -> Result<Option<Duration>, Status> {
     let text = String::from_utf8_lossy(header.as_bytes());
     let parsed = UNITS.iter().find_map(|(unit, nanos)| {
         let count: i64 = text.strip_suffix(*unit)?.parse().ok()?;
-        // What is over already is over at once.
+        // A negative timeout expires immediately.
         let nanos = u128::try_from(count).unwrap_or(0).saturating_mul(*nanos);
         let time = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
         Some((count != 0).then_some(time))
@@ -54,7 +54,7 @@ fn patience(header: &HeaderValue) -> Result<Option<Duration>, Status> {
     parsed.ok_or_else(|| Status::invalid_argument(format!("invalid grpc-timeout: {text}")))
 }
 
-/// Up to eight digits and a unit, rounded up.
+/// Formats a `grpc-timeout` value: up to eight digits and a unit, rounded up.
 fn as_grpc_has_it(patience: Duration) -> HeaderValue {
     let counts = UNITS.iter().map(|(unit, nanos)| (patience.as_nanos().div_ceil(*nanos), unit));
     let (count, unit) = counts.into_iter().find(|(count, _)| *count <= COUNT_MAX).unwrap_or((COUNT_MAX, &'H'));

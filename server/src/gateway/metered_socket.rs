@@ -1,4 +1,4 @@
-//! Charges and times what the WebSocket library has read of an incomplete message, which it buffers out of sight.
+//! Applies the memory budget and upload timeout to incomplete messages, which the WebSocket library buffers internally.
 
 use std::io;
 use std::pin::Pin;
@@ -13,7 +13,7 @@ use crate::transport::write_buffer::BufferedSocket;
 
 pub(super) struct MeteredSocket {
     pub(super) socket: BufferedSocket,
-    /// Bytes read since the last complete message. The reader of the messages resets it.
+    /// Bytes read since the last complete message. The message reader resets it.
     pub(super) unparsed: Arc<AtomicUsize>,
     pub(super) upload: Upload,
 }

@@ -1,9 +1,14 @@
 //! The JSON gateway: etcd's API over plain HTTP, for browsers, scripts and clients without gRPC.
 //!
-//! A request becomes one of gRPC to this member's own services, in this process. So users, limits, deadlines and metrics hold here without a word about them, and nothing here
-//! knows what a request is about. Memory is bounded on both ways: a request has a longest JSON, and an answer is translated as its client takes it.
+//! Each request becomes an in-process gRPC request to this member's services. Authentication, limits, deadlines and
+//! metrics therefore apply automatically, and the gateway needs no knowledge of individual methods. Memory is bounded
+//! in both directions: request JSON has a size limit, and a response is transcoded as the client reads it.
 //!
-//! Reading order: [`routes`] (which path is which method), [`headers`], [`requests`] and [`answers`] (the bodies), [`status`] (errors), [`websocket`].
+//! - [`routes`]: maps paths to methods
+//! - [`headers`]: header forwarding
+//! - [`requests`], [`answers`]: the bodies
+//! - [`status`]: errors
+//! - [`websocket`]: the WebSocket transport
 
 mod answers;
 mod headers;
@@ -32,16 +37,15 @@ use crate::transport::grpc::GrpcServices;
 
 struct Gateway {
     services: Arc<GrpcServices>,
-    /// Tells whether authentication is on.
     is_auth_enabled: Box<dyn Fn() -> bool + Send + Sync>,
-    /// Bytes of a message in JSON.
+    /// The maximum size of one JSON message in bytes.
     json_max: usize,
 }
 
-/// What JSON may add to a message: a third for base64, and room for how it is written.
+/// The allowance for JSON over protobuf size: a third for base64, and the rest for field names and formatting.
 const JSON_FACTOR: usize = 2;
 
-/// The paths of the gateway, in front of these services of gRPC.
+/// The gateway's routes, which forward to these gRPC services.
 pub(crate) fn router(services: Arc<GrpcServices>, is_auth_enabled: Box<dyn Fn() -> bool + Send + Sync>) -> Router {
     let json_max = services.receive_max().saturating_mul(JSON_FACTOR);
     let gateway = Arc::new(Gateway { services, is_auth_enabled, json_max });
@@ -103,7 +107,7 @@ impl Gateway {
         let mut response = Response::new(Body::new(answers));
         if !is_empty {
             response.headers_mut().insert(CONTENT_TYPE, status::JSON);
-            // etcd's gateway tells what it got itself, and some clients look for it.
+            // etcd's gateway echoes the gRPC response's content type, and some clients check for it.
             let (name, value) = ("grpc-metadata-content-type", "application/grpc");
             response.headers_mut().insert(HeaderName::from_static(name), HeaderValue::from_static(value));
         }

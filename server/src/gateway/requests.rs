@@ -1,4 +1,4 @@
-//! The body of a request: JSON from the client, messages of gRPC for the service.
+//! The gateway's request body: transcodes the client's JSON to gRPC messages.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -14,28 +14,29 @@ use tonic::Status;
 use crate::transport::unread_body;
 use crate::transport::upload::Upload;
 
-/// One byte that says that nothing is compressed, and four for the length.
+/// The gRPC message prefix: one byte for the compression flag and four for the length.
 pub(super) const PREFIX_BYTES: usize = 5;
 
-/// What the client sends, and as what it is taken.
+/// A client's JSON request body, and the message type that it is parsed as.
 pub(super) struct Requests {
     body: Body,
     message: &'static Message,
     values: Values,
-    /// What has come and was not looked at.
+    /// Received bytes that are not parsed yet.
     waiting: Bytes,
     has_ended: bool,
     upload: Upload,
 }
 
 impl Requests {
-    /// Messages from a body, each with up to `json_max` bytes there.
+    /// Wraps a body whose JSON values may each have up to `json_max` bytes.
     pub(super) fn new(body: Body, message: &'static Message, json_max: usize, memory: MemoryBudget) -> Self {
         let (values, upload) = (Values::new(json_max), Upload::new(memory));
         Self { body, message, values, waiting: Bytes::new(), has_ended: false, upload }
     }
 
-    /// The one message of a request that has only one. What follows it is of no interest, as in etcd, but waited for: by WebSocket, a client is answered when it has ended its side.
+    /// Reads the only message of a request that is not client-streaming. As in etcd, any further data is ignored but
+    /// awaited: a WebSocket client gets its response only after it has closed its side.
     pub(super) async fn single(mut self) -> Result<Bytes, Status> {
         let value = std::future::poll_fn(|context| self.poll_value(context, true)).await?;
         let message = match value {
@@ -49,7 +50,7 @@ impl Requests {
         }
     }
 
-    /// The next value, if there is one. Unless one `is_expected`, the client may be idle before it begins.
+    /// Polls for the next JSON value. Unless one `is_expected`, the client may stay idle before the value starts.
     fn poll_value(&mut self, context: &mut Context<'_>, is_expected: bool) -> Poll<Result<Option<Vec<u8>>, Status>> {
         loop {
             if let Some(value) = self.values.next(&mut self.waiting).map_err(refused)? {
@@ -65,7 +66,7 @@ impl Requests {
             }
             match ready!(frame) {
                 Some(Ok(frame)) => self.waiting = frame.into_data().unwrap_or_default(),
-                // A client that is gone has nothing more to say.
+                // A disconnect ends the body.
                 Some(Err(_)) | None => self.has_ended = true,
             }
         }
@@ -89,7 +90,7 @@ fn framed(value: &[u8], message: &Message) -> Result<Bytes, Status> {
     Ok(frame.into())
 }
 
-/// One message after the other, for a service that takes a stream.
+/// Yields the messages one by one, for a client-streaming method.
 impl HttpBody for Requests {
     type Data = Bytes;
     type Error = Status;
@@ -101,7 +102,7 @@ impl HttpBody for Requests {
         Poll::Ready(match message {
             Ok(message) => message.map(|message| Ok(Frame::data(message))),
             Err(status) if status.code() != tonic::Code::InvalidArgument => Some(Err(status)),
-            // As in etcd, what cannot be read ends the requests; what was asked before is answered.
+            // As in etcd, invalid JSON ends the request stream, and earlier requests still get their responses.
             Err(status) => {
                 tracing::debug!(error = status.message(), "a request in JSON cannot be read");
                 None

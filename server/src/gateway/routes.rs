@@ -1,4 +1,4 @@
-//! Which method each path of the gateway calls. etcd's: `google.api.http` of its .proto files.
+//! Maps gateway paths to gRPC methods, following the `google.api.http` options in etcd's .proto files.
 
 use detcd_proto::schema::{METHODS, Method};
 
@@ -57,7 +57,7 @@ const ROUTES: &[(&str, &str)] = &[
     ("/v3/election/resign", "/v3electionpb.Election/Resign"),
 ];
 
-/// The method behind a path.
+/// The method that a gateway path calls.
 pub(super) fn find(path: &str) -> Option<&'static Method> {
     let (_, called) = ROUTES.iter().find(|(known, _)| *known == path)?;
     METHODS.iter().find(|method| method.path == *called)

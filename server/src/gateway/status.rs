@@ -1,4 +1,4 @@
-//! Errors of gRPC as HTTP has them.
+//! Converts gRPC errors to HTTP responses.
 
 use axum::body::Body;
 use axum::http::header::{CONTENT_TYPE, HeaderValue, WWW_AUTHENTICATE};
@@ -11,7 +11,7 @@ pub(super) const JSON: HeaderValue = HeaderValue::from_static("application/json"
 fn http_status(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,
-        // nginx's number for a client that has gone.
+        // nginx's "client closed request" status.
         Code::Cancelled => StatusCode::from_u16(499).expect("three digits"),
         Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => StatusCode::BAD_REQUEST,
         Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
@@ -30,12 +30,12 @@ fn as_json(status: &Status) -> Value {
     json!({ "code": status.code() as i32, "message": status.message() })
 }
 
-/// The error as the last line of a stream.
+/// Formats the error as the last line of a stream.
 pub(super) fn last_line(status: &Status) -> String {
     format!("{}\n", json!({ "error": as_json(status) }))
 }
 
-/// The error as an answer of its own.
+/// The HTTP response for a failed unary call.
 pub(super) fn refuse(status: &Status) -> Response<Body> {
     let mut response = with_code(status, as_json(status).to_string());
     if status.code() == Code::Unauthenticated
@@ -46,7 +46,7 @@ pub(super) fn refuse(status: &Status) -> Response<Body> {
     response
 }
 
-/// The error of a stream that has given nothing yet.
+/// The HTTP response for a stream that failed before its first message.
 pub(super) fn refuse_stream(status: &Status) -> Response<Body> {
     with_code(status, last_line(status))
 }

@@ -1,6 +1,7 @@
-//! The gateway over WebSocket, for pages in browsers, which cannot send a stream otherwise: a message is a request, an answer is a message.
+//! The gateway over WebSocket, for browsers, which have no other way to stream requests.
 //!
-//! As in etcd, this is for watches and keep-alives: what takes one request is answered when there are no more, which here is never.
+//! Each WebSocket message is one request or one response. As in etcd, this is meant for watches and keep-alives: a
+//! method that takes a single request responds only when the request stream ends, which never happens here.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -36,25 +37,25 @@ use crate::transport::takeover::Takeover;
 use crate::transport::upload::Upload;
 use crate::transport::write_buffer::BufferedSocket;
 
-/// What stands behind a client's key, by RFC 6455.
+/// Appended to the client's key in the handshake (RFC 6455).
 const GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
-/// Memory of a connection on which nothing happens.
+/// The read buffer size, which is what an idle connection costs.
 const BUFFER_BYTES: usize = 4 * 1024;
-/// For a client to say good-bye.
+/// How long to wait for the client's close frame.
 const LAST_WORDS: Duration = Duration::from_secs(5);
 
-/// Whether a header, which may come more than once, has this word among others.
+/// Whether a comma-separated header, which may be repeated, contains this token.
 fn has_word(headers: &HeaderMap, name: HeaderName, word: &str) -> bool {
     let values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
     values.flat_map(|value| value.split(',')).any(|found| found.trim().eq_ignore_ascii_case(word))
 }
 
-/// Whether a client wants to go on with WebSocket.
+/// Whether the client requests a WebSocket upgrade.
 pub(super) fn is_wanted(headers: &HeaderMap) -> bool {
     has_word(headers, CONNECTION, "upgrade") && has_word(headers, UPGRADE, "websocket")
 }
 
-/// Answers a client that wants to, and leaves what follows to its connection.
+/// Responds to the upgrade request, and arranges for the WebSocket session to take over the connection.
 pub(super) fn accept(gateway: Arc<Gateway>, request: Request<Body>) -> Response<Body> {
     let refuse = |status: StatusCode| {
         let mut response = text(status, format!("{}\n", status.canonical_reason().unwrap_or_default()));
@@ -88,7 +89,7 @@ pub(super) fn accept(gateway: Arc<Gateway>, request: Request<Body>) -> Response<
     response
 }
 
-/// Proves that the key was understood.
+/// Computes `Sec-WebSocket-Accept` for the client's key.
 fn answer_to(key: &HeaderValue) -> HeaderValue {
     let mut digest = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
     digest.update(key.as_bytes());
@@ -96,7 +97,8 @@ fn answer_to(key: &HeaderValue) -> HeaderValue {
     HeaderValue::try_from(STANDARD.encode(digest.finish())).expect("letters and digits")
 }
 
-/// The client's token. Pages can set no headers, so it comes as a second protocol behind `Bearer`, or in a cookie. Any other protocol stands for an empty token, as in etcd.
+/// Extracts the client's auth token. Browsers cannot set headers, so it comes as a second subprotocol after `Bearer`,
+/// or in a cookie. As in etcd, any other subprotocol yields an empty token.
 fn token(headers: &HeaderMap) -> Option<HeaderValue> {
     let all = |name| headers.get_all(name).into_iter().filter_map(|value: &HeaderValue| value.to_str().ok());
     let cookie = all(COOKIE).flat_map(|value| value.split(';')).find_map(|pair| pair.trim().strip_prefix("token="));
@@ -109,7 +111,7 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
     HeaderValue::try_from(token.map_or_else(String::new, |token| format!("Bearer {}", token.trim()))).ok()
 }
 
-/// Passes messages on as one request, and its answers as messages, until either side ends.
+/// Forwards WebSocket messages as one streaming request, and its responses as messages, until either side closes.
 async fn talk(gateway: Arc<Gateway>, asked: Request<()>, socket: BufferedSocket) {
     let config = WebSocketConfig::default()
         .read_buffer_size(BUFFER_BYTES)
@@ -129,7 +131,7 @@ async fn talk(gateway: Arc<Gateway>, asked: Request<()>, socket: BufferedSocket)
         while let Some(Ok(message)) = messages.next().await {
             unparsed.store(0, Ordering::Relaxed);
             if message.is_text() || message.is_binary() {
-                // Nobody may want more of them; the answers go on.
+                // The service may have stopped reading requests; its responses continue.
                 let _ = requests.send(Ok(message.into_data())).await;
             }
         }
@@ -150,7 +152,7 @@ async fn talk(gateway: Arc<Gateway>, asked: Request<()>, socket: BufferedSocket)
     }
 }
 
-/// Sends each line as a message. A long one leaves in several frames, as it comes.
+/// Sends each line of the body as one message. A long line is sent in several frames as it arrives.
 async fn send_lines<S: Sink<Message> + Unpin>(mut body: Body, sink: &mut S) -> Result<(), S::Error> {
     let mut is_open = false;
     while let Some(Ok(frame)) = body.frame().await {

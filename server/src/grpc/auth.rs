@@ -1,6 +1,8 @@
-//! The Auth service: decode, ask, encode.
+//! The Auth gRPC service.
 //!
-//! All of it goes through the log, as in etcd, questions too: what is answered is true of the whole cluster. Invariant: a password never does; it is hashed, or compared, before.
+//! As in etcd, every request goes through Raft, including reads, so responses are linearizable.
+//!
+//! Invariant: a plaintext password never enters the Raft log. It is hashed or verified before the proposal.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -22,15 +24,15 @@ use crate::context::{ServerContext, respond};
 use crate::status;
 use crate::timeline::Phase;
 
-/// The service over a member.
+/// Implements the Auth service for a member.
 pub struct AuthService<B> {
     member: ServerContext<B>,
 }
 
-/// What a request that went through the log came to.
+/// The response header and reply of an applied request.
 type Answer = (Option<pb::ResponseHeader>, Reply);
 
-/// A password that waits for its comparison. If it does not get in, that is counted, also when its client leaves first.
+/// A login whose password is being verified. Dropping it records a failure, which includes client cancellation.
 struct Attempt<'a> {
     refusals: &'a Refusals,
     user: &'a str,
@@ -46,13 +48,12 @@ impl Drop for Attempt<'_> {
 }
 
 impl<B: Backend> AuthService<B> {
-    /// The service over `member`.
     #[must_use]
     pub const fn new(member: ServerContext<B>) -> Self {
         Self { member }
     }
 
-    /// Takes a request through the log as it is.
+    /// Checks a request's metadata and proposes it unchanged.
     async fn ask<T: prost::Message>(&self, field: Field, request: Request<T>) -> Result<Answer, Status> {
         let caller = self.member.check_metadata(&request)?;
         self.apply(&caller, field, request.get_ref()).await
@@ -63,13 +64,13 @@ impl<B: Backend> AuthService<B> {
         Ok((Some(self.member.header(answer.revision)), answer.reply.map_err(refuse)?))
     }
 
-    /// A new password as the log has it.
+    /// Hashes a new password into the base64 form that the Raft entry carries.
     async fn hash(&self, password: String) -> Result<String, Status> {
         let hash = self.member.auth().passwords().hash(password).await.map_err(unhashed)?;
         Ok(BASE64_STANDARD.encode(hash))
     }
 
-    /// Whether a user may have a token. Answers the revision of users and roles for which that is so.
+    /// Verifies a user's password. Returns the auth revision at which it was valid.
     async fn check_password(&self, caller: &Caller, request: &pb::AuthenticateRequest) -> Result<u64, Status> {
         let refuse = |login, why| self.refuse_login(&request.name, login, why);
         let auth = self.member.store().auth();
@@ -101,7 +102,7 @@ impl<B: Backend> AuthService<B> {
         }
     }
 
-    /// The answer to a login that is refused, which is counted and told.
+    /// Counts and logs a failed login, and returns its status.
     fn refuse_login(&self, user: &str, login: Login, why: Rejected) -> Status {
         self.member.counters().refusals.on_login(user, login);
         refuse(why)
@@ -162,7 +163,7 @@ impl<B: Backend> Auth for AuthService<B> {
         &self,
         request: Request<pb::AuthenticateRequest>,
     ) -> Result<Response<pb::AuthenticateResponse>, Status> {
-        // Whoever asks for a token may have an old one, which is no matter.
+        // The request may carry a stale token, which is ignored.
         let caller = self.member.check_metadata(&request)?;
         let request = request.into_inner();
         self.member.read_barrier(&caller).await?;
@@ -176,7 +177,7 @@ impl<B: Backend> Auth for AuthService<B> {
             };
             let answer = self.member.propose(&Caller::MEMBER, Field::Authenticate, &message).await?;
             answer.reply.map_err(|why| self.refuse_login(&request.name, Login::ChangedUser, why))?;
-            // If users have changed meanwhile, the password may have, too.
+            // If the auth revision has changed, the password may have too, so verify it again.
             if revision == self.member.store().auth().revision() {
                 let header = Some(self.member.header(answer.revision));
                 let info = AuthInfo { username: request.name, revision };
@@ -193,7 +194,7 @@ impl<B: Backend> Auth for AuthService<B> {
         request: Request<pb::AuthUserAddRequest>,
     ) -> Result<Response<pb::AuthUserAddResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
-        // The log asks once more. A hash costs so much that it is not made for everybody.
+        // Apply checks the permission again. This check keeps unauthorized callers from triggering an expensive hash.
         let by = self.member.administrator(caller).await?;
         let mut request = request.into_inner();
         let password = std::mem::take(&mut request.password);
@@ -236,7 +237,7 @@ impl<B: Backend> Auth for AuthService<B> {
         let by = self.member.administrator(caller).await?;
         let mut request = request.into_inner();
         let password = std::mem::take(&mut request.password);
-        // Without a password, the hash counts that came with the request.
+        // Without a password, the hash in the request is used.
         if !password.is_empty() {
             request.hashed_password = self.hash(password).await?;
         }

@@ -1,4 +1,4 @@
-//! The Cluster service: decode, ask, encode.
+//! The Cluster gRPC service.
 
 use detcd_core::apply::permit::Action;
 use detcd_core::ids::MemberId;
@@ -10,25 +10,24 @@ use tonic::{Request, Response, Status};
 
 use crate::context::{ServerContext, respond};
 
-/// The service over a member.
+/// Implements the Cluster service for a member.
 pub struct ClusterService<B> {
     member: ServerContext<B>,
 }
 
 impl<B: Backend> ClusterService<B> {
-    /// The service over `member`.
     #[must_use]
     pub const fn new(member: ServerContext<B>) -> Self {
         Self { member }
     }
 
-    /// etcd leaves the revision out of the headers of this service.
+    /// etcd omits the revision from this service's response headers.
     fn header(&self) -> Option<pb::ResponseHeader> {
         Some(self.member.header(0))
     }
 }
 
-/// A member as clients see it.
+/// Converts a member to its protobuf form.
 #[must_use]
 pub fn member(member: &membership::Member) -> pb::Member {
     pb::Member {

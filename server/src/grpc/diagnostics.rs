@@ -1,6 +1,6 @@
-//! The Diagnostics service, which etcd does not have: what `detcdctl diagnose`, `top` and `quota` ask for.
+//! The Diagnostics gRPC service, a detcd extension for `detcdctl diagnose`, `top` and `quota`.
 //!
-//! Invariant: only administrators are answered, since log lines and watched ranges name keys.
+//! Invariant: it serves only administrators, because log lines and watched ranges contain keys.
 
 use std::time::Duration;
 
@@ -17,26 +17,25 @@ use crate::context::{ServerContext, respond};
 use crate::log::Log;
 use crate::status::Refused;
 
-/// Keys after which a page of ranges ends.
+/// A page of watched ranges ends once its keys reach this size.
 const PAGE_BYTES: usize = 1 << 20;
 
-/// What a process can tell of itself.
+/// Process-level information for diagnostic reports.
 #[derive(Clone, Debug)]
 pub struct ProcessInfo {
-    /// Each flag that was set, without secrets.
+    /// Every flag that was set, with secrets redacted.
     pub settings: Vec<String>,
-    /// Its log.
+    /// The server log, which retains its recent lines.
     pub log: Log,
 }
 
-/// The service over a member.
+/// Implements the Diagnostics service for a member.
 pub struct DiagnosticsService<B> {
     member: ServerContext<B>,
     process: ProcessInfo,
 }
 
 impl<B: Backend> DiagnosticsService<B> {
-    /// The service over `member`.
     pub const fn new(member: ServerContext<B>, process: ProcessInfo) -> Self {
         Self { member, process }
     }

@@ -1,4 +1,4 @@
-//! The Election service: the leader is whoever owns the election's name, and its key holds what it proclaims.
+//! The Election gRPC service. The leader is the owner of the election's name, and its key holds the proclaimed value.
 
 use bytes::Bytes;
 use detcd_core::apply::EventKind;
@@ -20,13 +20,12 @@ use crate::context::{ServerContext, respond};
 use crate::respond::reply::key_value;
 use crate::status::Refused;
 
-/// The service over a member.
+/// Implements the Election service for a member.
 pub struct ElectionService<B> {
     owners: Owners<B>,
 }
 
 impl<B: Backend> ElectionService<B> {
-    /// The service over `member`.
     #[must_use]
     pub fn new(member: ServerContext<B>) -> Self {
         Self { owners: Owners::new(member) }
@@ -42,7 +41,7 @@ impl<B: Backend> Election for ElectionService<B> {
         let owned = self.owners.acquire(caller, wish).await.map_err(passed_on)?;
         let owned = owned.ok_or(Refused::ElectionNotLeader)?;
         let OwnKey { key, lease, created } = owned.own;
-        // The header is that of the candidate's first step, as in etcd.
+        // As in etcd, the header is that of the transaction that created the candidate's key.
         respond(CampaignResponse { header: owned.entered, leader: Some(LeaderKey { name, key, rev: created, lease }) })
     }
 
@@ -81,7 +80,7 @@ impl<B: Backend> Election for ElectionService<B> {
                 observed = member.until_shutdown(observer.observe(request.into_inner())) => observed,
             };
             if let Err(status) = observed {
-                // The client may be gone, too.
+                // The client may have disconnected.
                 let _ = leaders.send(Err(status)).await;
             }
         });
@@ -100,18 +99,18 @@ fn told<B: Backend>(member: &ServerContext<B>, leader: KeyValue, revision: i64) 
     LeaderResponse { header: Some(member.header(revision)), kv: Some(key_value(leader)) }
 }
 
-/// Somebody who is told of every leader, and of what it proclaims.
+/// An Observe stream, which reports each leader and each value that it proclaims.
 struct Observer<B> {
     owners: Owners<B>,
     caller: Caller,
     wants_leader: bool,
     leaders: mpsc::Sender<Result<LeaderResponse, Status>>,
-    /// The revision of what was told last.
+    /// The mod revision of the last key-value that was sent.
     told: i64,
 }
 
 impl<B: Backend> Observer<B> {
-    /// Ends when the client does.
+    /// Runs until the client disconnects.
     async fn observe(mut self, LeaderRequest { name }: LeaderRequest) -> Result<(), Status> {
         loop {
             let (leader, revision) = match self.owners.first(&self.caller, oldest(&name)).await? {
@@ -125,7 +124,7 @@ impl<B: Backend> Observer<B> {
                 },
             };
             let key = leader.key.clone();
-            // After a compaction it may be known already.
+            // After a compaction, this leader may already have been sent.
             if self.told < leader.modified && !self.tell(leader, revision).await {
                 return Ok(());
             }
@@ -135,7 +134,7 @@ impl<B: Backend> Observer<B> {
         }
     }
 
-    /// Waits for the first candidate after a revision without any. `None`: nobody can tell any more who that was.
+    /// Waits for the first candidate after a revision that had none. Returns `None` if that history was compacted.
     async fn candidate(&self, name: &Bytes, revision: i64) -> Result<Option<KeyValue>, Status> {
         let puts = Filter { no_put: false, no_delete: true };
         let create = changes(prefix(name), prefix_end(name), revision + 1, puts);
@@ -143,7 +142,7 @@ impl<B: Backend> Observer<B> {
         Ok(watcher.next().await?.and_then(|(_, events)| events.first().map(|change| change.kv.clone())))
     }
 
-    /// Tells what a leader proclaims until its key is deleted. Says whether there is still somebody to tell.
+    /// Sends a leader's proclamations until its key is deleted. Returns whether the client is still connected.
     async fn follow(&mut self, key: Bytes, revision: i64) -> Result<bool, Status> {
         let create = changes(key, Bytes::new(), revision + 1, Filter::default());
         let member = self.owners.member.clone();

@@ -1,6 +1,10 @@
-//! The standard gRPC health service: this server as a whole, named by the empty string, serves, unless it steps aside to defragment its store (`StopGRPCServiceOnDefrag`).
+//! The standard gRPC health service.
 //!
-//! As in etcd its requests pass the checks that all others do, so a learner answers none of them: whoever asks before it sends clients there is right to stay away.
+//! The empty service name stands for the whole server. It reports `SERVING`, except during defragmentation with
+//! `StopGRPCServiceOnDefrag`.
+//!
+//! As in etcd, health requests pass the same checks as all others, so a learner rejects them. That correctly keeps load
+//! balancers from sending clients to it.
 
 use std::collections::HashMap;
 
@@ -15,20 +19,19 @@ use tonic::{Request, Response, Status};
 use crate::context::{ServerContext, respond};
 use crate::status::Refused;
 
-/// The service over a member. It is reachable only while clients are served.
+/// Implements the health service for a member. It is reachable only while clients are served.
 pub struct HealthService<B> {
     member: ServerContext<B>,
 }
 
 impl<B: Backend> HealthService<B> {
-    /// The service over `member`.
     #[must_use]
     pub const fn new(member: ServerContext<B>) -> Self {
         Self { member }
     }
 }
 
-/// What it says while there are so many reasons for clients to go elsewhere.
+/// The status for a given number of live not-serving guards.
 const fn status(reasons: usize) -> ServingStatus {
     if reasons == 0 { ServingStatus::Serving } else { ServingStatus::NotServing }
 }
@@ -70,7 +73,7 @@ impl<B: Backend> Health for HealthService<B> {
                     return;
                 }
                 told = Some(now);
-                // The stream stays open until its client or the server goes.
+                // The stream stays open until the client disconnects or the server shuts down.
                 tokio::select! {
                     biased;
                     () = updates.closed() => return,

@@ -1,4 +1,4 @@
-//! The KV service: decode, ask, encode.
+//! The KV gRPC service.
 
 use detcd_core::apply::permit::Action;
 use detcd_core::apply::{ApplyRun, Step};
@@ -31,22 +31,22 @@ use crate::respond::reply_budget::{ReplyPermit, SharedPermit};
 use crate::status;
 use crate::timeline::Phase;
 
-/// Chunks of a range stream that may wait for its client.
+/// The number of range stream chunks that may be queued for the client.
 const STREAM_CHUNKS_MAX: usize = 1;
 
-/// The service over a member.
+/// Implements the KV service for a member.
 pub struct KvService<B> {
     member: ServerContext<B>,
 }
 
 impl<B: Backend> KvService<B> {
-    /// The service over `member`.
     #[must_use]
     pub const fn new(member: ServerContext<B>) -> Self {
         Self { member }
     }
 
-    /// Takes a request through the log and picks the reply, with what keeps the rows that it names.
+    /// Admits and proposes a request. Returns the reply, and a pin that keeps the rows it refers to from being
+    /// compacted.
     async fn apply(
         &self,
         caller: &Caller,
@@ -59,7 +59,7 @@ impl<B: Backend> KvService<B> {
         Ok((answer.reply.map_err(refuse)?, answer.pin))
     }
 
-    /// Deletes keys for `caller`.
+    /// Executes a DeleteRange request on behalf of `caller`.
     pub(super) async fn delete_range_of(
         &self,
         caller: &Caller,
@@ -77,7 +77,7 @@ impl<B: Backend> KvService<B> {
         replier.respond(response)
     }
 
-    /// Runs a transaction for `caller`.
+    /// Executes a transaction on behalf of `caller`.
     pub(super) async fn txn_of(
         &self,
         caller: &Caller,
@@ -115,7 +115,7 @@ impl<B: Backend> KvService<B> {
         replier.respond(response)
     }
 
-    /// Runs a transaction that writes nothing on this member's own state.
+    /// Executes a read-only transaction against the local store.
     async fn read_only(&self, caller: &Caller, request: TxnRequest) -> Result<(TxnReply, Option<Pin>), Status> {
         let permit = self.member.permit(caller, Action::ReadTxn(&request)).await?;
         caller.enter(Phase::Store);
@@ -191,7 +191,7 @@ impl<B: Backend> Kv for KvService<B> {
             // The last chunks are still queued.
             held.into_charge().map(|charge| kept.set(charge));
             if let Err(status) = streamed {
-                // The client may be gone, too.
+                // The client may have disconnected.
                 let _ = chunks.send(Err(status)).await;
             }
         });
@@ -246,7 +246,7 @@ impl<B: Backend> Kv for KvService<B> {
         let request = request.into_inner();
         let administrator = self.member.administrator(caller).await?;
         let answer = self.member.propose(administrator.caller(), Field::Compaction, &request).await?;
-        // One that comes too late waits as well: its caller wants the rows to be gone.
+        // A request for an already compacted revision waits too, because its caller expects the rows to be deleted.
         if request.physical && matches!(answer.reply, Ok(_) | Err(Rejected::Compacted)) {
             self.member.store().compactions_done().await;
             let flushed = self.member.driver().flush().await;
@@ -257,7 +257,7 @@ impl<B: Backend> Kv for KvService<B> {
     }
 }
 
-/// Sends a range in chunks of bounded size. Waits for its client between chunks, holding no lock and no transaction.
+/// Sends a range in chunks of bounded size. It holds no lock or transaction while it waits for the client.
 async fn stream_range<B: Backend>(
     member: &ServerContext<B>,
     permit: &Permit,
@@ -269,7 +269,7 @@ async fn stream_range<B: Backend>(
     let stats = member.store().stats();
     let mut began = Instant::now();
     loop {
-        // Taken anew for each turn: a slow client holds no compaction up.
+        // Take a new view for each batch, so that a slow client does not block compaction.
         let progress = read.advance(&member.store().view(), size.keys(), limits::READ_KEYS_PER_TURN);
         match progress.map_err(|fault| member.fail(fault))? {
             Progress::More => turn::end().await,

@@ -1,4 +1,4 @@
-//! The Lease service: decode, ask, encode.
+//! The Lease gRPC service.
 
 use detcd_core::apply::permit::Action;
 use detcd_core::ids::LeaseId;
@@ -18,23 +18,22 @@ use crate::lease::LeaseSeen;
 use crate::quota::Cost;
 use crate::status;
 
-/// Answers of one keep-alive stream that may wait for its client. Beyond it, no more of its requests are read.
+/// The number of responses that may be queued on a keep-alive stream. Beyond that, its requests are no longer read.
 const KEEP_ALIVES_MAX: usize = 16;
 
-/// The service over a member.
+/// Implements the Lease service for a member.
 pub struct LeaseService<B> {
     member: ServerContext<B>,
 }
 
 impl<B: Backend> LeaseService<B> {
-    /// The service over `member`.
     #[must_use]
     pub const fn new(member: ServerContext<B>) -> Self {
         Self { member }
     }
 
-    /// Proposes a request for an authenticated caller. The header has the revision at which the entry was applied:
-    /// clients take a revoke's header for the revision of its deletes.
+    /// Proposes a request for an authenticated caller. The header has the revision at which the entry was applied,
+    /// because clients use a revoke's header as the revision of its deletes.
     async fn apply(
         &self,
         caller: &Caller,
@@ -50,7 +49,7 @@ impl<B: Backend> LeaseService<B> {
         Ok((Some(self.member.header(answer.revision)), reply))
     }
 
-    /// Grants a lease to `caller`.
+    /// Grants a lease on behalf of `caller`.
     pub(super) async fn grant(
         &self,
         caller: &Caller,
@@ -71,7 +70,7 @@ impl<B: Backend> LeaseService<B> {
         header(&self.member)
     }
 
-    /// An id that nobody has asked for: positive, from the generator of request ids.
+    /// Generates a positive lease ID from the request ID generator, for a grant that specifies none.
     fn fresh_id(&self) -> i64 {
         loop {
             let id = (self.member.driver().ticket().0 & (u64::MAX >> 1)).cast_signed();
@@ -117,7 +116,7 @@ impl<B: Backend> Lease for LeaseService<B> {
         let requests = request.into_inner();
         tokio::spawn(async move {
             if let Err(status) = member.until_shutdown(keep_alive(&member, &caller, requests, &answers)).await {
-                // The client may be gone, too.
+                // The client may have disconnected.
                 let _ = answers.send(Err(status)).await;
             }
         });
@@ -152,7 +151,8 @@ impl<B: Backend> Lease for LeaseService<B> {
     }
 }
 
-/// Answers each request of a stream, in order, until the client ends it. The header is from before the renewal, as in etcd.
+/// Responds to each keep-alive in order until the client ends the stream. As in etcd, the header is taken before the
+/// renewal.
 async fn keep_alive<B: Backend>(
     member: &ServerContext<B>,
     caller: &Caller,

@@ -1,4 +1,4 @@
-//! The Lock service: a lock is a name that its holder owns.
+//! The Lock gRPC service. The holder of a lock is the owner of its name.
 
 use detcd_io::store::backend::Backend;
 use detcd_proto::etcdserverpb as pb;
@@ -11,13 +11,12 @@ use super::ownership::{Owners, Wish, passed_on};
 use crate::context::{ServerContext, respond};
 use crate::status::Refused;
 
-/// The service over a member.
+/// Implements the Lock service for a member.
 pub struct LockService<B> {
     owners: Owners<B>,
 }
 
 impl<B: Backend> LockService<B> {
-    /// The service over `member`.
     #[must_use]
     pub fn new(member: ServerContext<B>) -> Self {
         Self { owners: Owners::new(member) }
@@ -34,7 +33,8 @@ impl<B: Backend> Lock for LockService<B> {
         respond(LockResponse { header: owned.seen, key: owned.own.key })
     }
 
-    /// Deletes the key, whoever asks, and whatever key it is: as in etcd, their rights decide.
+    /// Deletes the given key, whichever it is and whoever holds it. As in etcd, only the caller's permissions restrict
+    /// this.
     async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<UnlockResponse>, Status> {
         let caller = self.owners.member.check_metadata(&request)?;
         let request = pb::DeleteRangeRequest { key: request.into_inner().key, ..pb::DeleteRangeRequest::default() };

@@ -25,16 +25,15 @@ use crate::context::{ServerContext, VERSION, respond};
 use crate::corruption::hashes::{NotHashed, hash_keys};
 use crate::status::{self, Refused};
 
-/// Pieces of a snapshot that wait for their client.
+/// The number of snapshot chunks that may be queued for the client.
 const PIECES_MAX: usize = 2;
 
-/// The service over a member.
+/// Implements the Maintenance service for a member.
 pub struct MaintenanceService<B> {
     member: ServerContext<B>,
 }
 
 impl<B: Backend> MaintenanceService<B> {
-    /// The service over `member`.
     #[must_use]
     pub const fn new(member: ServerContext<B>) -> Self {
         Self { member }
@@ -42,10 +41,10 @@ impl<B: Backend> MaintenanceService<B> {
 }
 
 impl<B: Backend> MaintenanceService<B> {
-    /// The hash of all keys at a revision, or now.
+    /// The KV hash at a revision, or at the current one for zero.
     ///
     /// # Errors
-    /// The revision is not there, or the machine failed.
+    /// The revision is compacted or in the future, or a fatal local error occurred.
     pub async fn hash_of_keys(&self, _: &Administrator, asked: i64) -> Result<pb::HashKvResponse, Status> {
         let store = self.member.store();
         let hashed = match store.compaction_hash(asked) {
@@ -79,7 +78,7 @@ fn downgrade_info(membership: &Membership) -> pb::DowngradeInfo {
     pb::DowngradeInfo { enabled: downgrade.enabled, target_version: downgrade.target.clone() }
 }
 
-/// What is wrong, for Status. Alarms come in Go's text form of a protobuf message.
+/// The `errors` of a Status response. Alarms are in Go's protobuf text format.
 fn errors(leaderless: bool, alarms: &Alarms) -> Vec<String> {
     let mut errors = Vec::new();
     if leaderless {
@@ -96,7 +95,8 @@ fn errors(leaderless: bool, alarms: &Alarms) -> Vec<String> {
 }
 
 impl<B: Backend> MaintenanceService<B> {
-    /// The raised alarms, by a read: the log, through which they are asked for otherwise, takes nothing more on a full disk.
+    /// Lists the active alarms with a linearizable read. Alarm requests normally go through Raft, which accepts no
+    /// entries while the disk is full.
     async fn alarms(&self, caller: &Caller, request: &pb::AlarmRequest) -> Result<Response<pb::AlarmResponse>, Status> {
         self.member.read_barrier(caller).await?;
         let store = self.member.store();
@@ -159,7 +159,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         let is_question = AlarmAction::from_number(request.action) == AlarmAction::Get;
         let action = if is_question { Action::BeKnown } else { Action::Administer };
         let _permit = self.member.permit(&caller, action).await?;
-        // etcd proposes any number and then panics.
+        // etcd proposes an unknown action and then panics.
         if let AlarmAction::Unknown(number) = AlarmAction::from_number(request.action) {
             return Err(Status::invalid_argument(format!("etcdserver: unknown alarm action {number}")));
         }
@@ -183,7 +183,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         let by = self.member.administrator(caller).await?;
         let maintenance = self.member.maintenance().clone();
         let aside = self.member.limits().steps_aside_to_defragment.then(|| maintenance.step_aside());
-        // A task of its own: it goes on when its client gives up.
+        // A separate task, so that defragmentation continues if the client cancels.
         let defragmenting = tokio::spawn(async move {
             let _aside = aside;
             maintenance.defragment(&by).await
@@ -207,7 +207,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
             let began = Instant::now();
             let copied = tokio::select! {
                 copied = snapshot::copy(&member, &by) => copied,
-                // A client that left while it waited needs no copy.
+                // A client that disconnects while waiting needs no snapshot.
                 () = pieces.closed() => return,
             };
             match copied {
@@ -228,7 +228,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         let caller = self.member.check_metadata(&request)?;
         let by = self.member.administrator(caller).await?;
         self.member.move_leader(&by, MemberId(request.get_ref().target_id)).await?;
-        // etcd leaves it out here.
+        // etcd omits the header here.
         respond(pb::MoveLeaderResponse { header: None })
     }
 

@@ -1,4 +1,5 @@
-//! The gRPC services: decode, ask, encode. They know no Raft and no file.
+//! The gRPC services. They decode a request, call the server context and encode the response, without using Raft or
+//! files directly.
 
 pub mod auth;
 pub mod cluster;

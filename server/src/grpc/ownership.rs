@@ -1,10 +1,14 @@
-//! Who owns a name: whoever made the oldest of the keys `name/…`. The others wait until every key before their own is gone.
+//! Ownership of a name, shared by the Lock and Election services.
 //!
-//! Locks and elections are both this, so it stands here once. A key has the lease in its name that it ends with. Everything goes the ways of clients' own requests, with the caller's
-//! identity, and nothing is kept here: any member can tell from its store who the owner is.
+//! The creator of the oldest key under `name/` owns the name. Other contenders wait until every older key is deleted. A
+//! key ends with the ID of its lease. All operations take the normal client request paths with the caller's identity.
+//! No state is kept here, so any member can determine the owner from its store.
 //!
-//! Invariants: a caller is told that it owns only when no older key is left and its own was still there after that. A call that ends otherwise takes its key away. Whoever was an owner proves
-//! that it still is by the create revision of its key, in the transaction that needs it.
+//! Invariants:
+//! - A caller is reported as the owner only if no older key remains and its own key still existed after that check.
+//! - A call that ends in any other way deletes its key.
+//! - An owner proves that it still owns the name by comparing its key's create revision in the transaction that depends
+//!   on it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,37 +34,36 @@ use crate::auth::Caller;
 use crate::context::ServerContext;
 use crate::status::{self, Refused};
 
-/// What a caller without a lease gets, in seconds, as in etcd.
+/// TTL in seconds of the lease granted to a caller that supplies none, as in etcd.
 const LEASE_SECONDS: i64 = 60;
-/// The pause before another try to take a key away.
+/// Delay between attempts to delete an abandoned key.
 const AGAIN: Duration = Duration::from_millis(200);
 
-/// The owners of all names, and those who wait.
+/// Acquires and releases names on behalf of callers.
 pub(super) struct Owners<B> {
     pub(super) member: ServerContext<B>,
-    /// Places for calls that may wait.
+    /// Limits the number of concurrent acquire calls.
     places: Arc<Semaphore>,
 }
 
-/// What somebody wants to own.
+/// A request to lock a name or to campaign for it.
 pub(super) struct Wish {
     pub(super) name: Bytes,
-    /// The lease of the key; zero for a new one.
+    /// The lease to attach the key to. Zero grants a new lease.
     pub(super) lease: i64,
-    /// What the key shall hold. `None`: nothing, and if it is there already, whatever it holds.
+    /// The key's value. With `None`, a new key is empty and an existing key keeps its value.
     pub(super) value: Option<Bytes>,
 }
 
-/// A key under a name.
+/// One contender's key under a name.
 #[derive(Clone, Debug)]
 pub(super) struct OwnKey {
     pub(super) key: Bytes,
     pub(super) lease: i64,
-    /// Its create revision.
     pub(super) created: i64,
 }
 
-/// How an owner's key was made, and when it was seen to be the oldest.
+/// The result of a successful acquisition.
 #[derive(Debug)]
 pub(super) struct Owned {
     pub(super) own: OwnKey,
@@ -68,17 +71,17 @@ pub(super) struct Owned {
     pub(super) seen: Option<pb::ResponseHeader>,
 }
 
-/// `None`: the key went while its caller waited.
+/// `None` means that the key was deleted while its caller waited.
 type Acquired = Result<Option<Owned>, Status>;
 
-/// Where a caller stands when its key is there.
+/// A contender's state right after its key was created or found.
 struct Entered {
     own: OwnKey,
     header: Option<pb::ResponseHeader>,
-    /// The key was there before.
+    /// The key existed before this call.
     was_there: bool,
     is_oldest: bool,
-    /// What the key holds is not what it shall hold.
+    /// The existing key's value differs from the requested one.
     is_outdated: bool,
 }
 
@@ -93,14 +96,14 @@ impl<B: Backend> Owners<B> {
         Self { member, places: Arc::new(Semaphore::new(limits::OWNERSHIP_CALLS_MAX)) }
     }
 
-    /// Waits until the caller owns what it wants.
+    /// Waits until the caller owns the name.
     pub(super) async fn acquire(&self, caller: Caller, wish: Wish) -> Acquired {
         let place = Arc::clone(&self.places).try_acquire_owned();
         let too_many = || status::status(status::unanswered(ProposeError::TooManyRequests));
         let place = place.map_err(|_| too_many())?;
         let (client, answered) = oneshot::channel();
         let owners = self.clone();
-        // A task of its own: when the client goes away, somebody has to take the key away.
+        // A separate task, so that the key is still deleted if the client disconnects.
         tokio::spawn(async move {
             owners.contend(&caller, wish, client).await;
             drop(place);
@@ -115,7 +118,7 @@ impl<B: Backend> Owners<B> {
         };
         let caller = &self.member.by_name(caller).await;
         let own = entered.own.clone();
-        // What its caller owned before this call, another call answers for.
+        // If the caller already owned the name, the earlier call is responsible for the key.
         let was_owned = entered.was_there && entered.is_oldest;
         let acquired = tokio::select! {
             biased;
@@ -125,7 +128,7 @@ impl<B: Backend> Owners<B> {
         };
         let has_failed = acquired.is_err();
         if has_failed {
-            // Before the client hears of it: it may come again with the same lease.
+            // Delete the key before responding, because the client may retry with the same lease.
             self.leave(caller, &own).await;
         }
         if client.send(acquired).is_err() && !has_failed && !was_owned {
@@ -133,7 +136,7 @@ impl<B: Backend> Owners<B> {
         }
     }
 
-    /// Makes the key, or finds it.
+    /// Creates the caller's key, or finds the existing one.
     async fn enter(&self, caller: &Caller, wish: &Wish) -> Result<Entered, Status> {
         let lease = self.lease(caller, wish.lease).await?;
         let key = own_key(&wish.name, lease);
@@ -187,14 +190,14 @@ impl<B: Backend> Owners<B> {
         Ok(is_there.then(|| Owned { own, entered, seen: Some(self.member.header(revision)) }))
     }
 
-    /// Waits until a key that was there at `revision` is deleted, or until nobody can tell any more whether it was.
+    /// Waits until a key that existed at `revision` is deleted, or until the watch can no longer tell whether it was.
     async fn deleted(&self, caller: &Caller, key: Bytes, revision: i64) -> Result<(), Status> {
         let filter = Filter { no_put: true, no_delete: false };
         let create = changes(key, Bytes::new(), revision + 1, filter);
         self.member.watch(caller, create, false).await?.next().await.map(drop)
     }
 
-    /// Takes a key away that nobody will use. If that cannot be done in the time of a request, it ends with its lease.
+    /// Deletes an abandoned key. If that does not succeed within the request timeout, the key expires with its lease.
     async fn leave(&self, caller: &Caller, own: &OwnKey) {
         let leaving = async {
             while let Err(status) = self.resign(caller, own.key.clone(), own.created).await {
@@ -205,11 +208,11 @@ impl<B: Backend> Owners<B> {
                 tokio::time::sleep(AGAIN).await;
             }
         };
-        // Nobody is left who could be told.
+        // There is no client left to report a failure to.
         let _ = tokio::time::timeout(self.member.limits().timeout, leaving).await;
     }
 
-    /// The lease that was named, or a new one.
+    /// Returns `id`, or grants a new lease if it is zero.
     pub(super) async fn lease(&self, caller: &Caller, id: i64) -> Result<i64, Status> {
         if id != 0 {
             return Ok(id);
@@ -218,7 +221,7 @@ impl<B: Backend> Owners<B> {
         Ok(LeaseService::new(self.member.clone()).grant(caller, request).await?.id)
     }
 
-    /// Changes what a key holds. `None`: it is not that key any more.
+    /// Updates the key's value. Returns `None` if the key was deleted or recreated.
     pub(super) async fn proclaim(
         &self,
         caller: &Caller,
@@ -236,7 +239,7 @@ impl<B: Backend> Owners<B> {
         Ok(response.header.filter(|_| response.succeeded))
     }
 
-    /// Deletes a key, if it is still that one.
+    /// Deletes the key if its create revision still matches.
     pub(super) async fn resign(
         &self,
         caller: &Caller,
@@ -252,7 +255,7 @@ impl<B: Backend> Owners<B> {
         Ok(self.txn(caller, request).await?.header)
     }
 
-    /// The first key of a range, and the revision at which it was read.
+    /// Returns the first key of a range and the revision of the read.
     pub(super) async fn first(
         &self,
         caller: &Caller,
@@ -267,12 +270,13 @@ impl<B: Backend> Owners<B> {
     }
 }
 
-/// What etcd makes of an error that its services meet on behalf of a caller: the text without the code, unless time was up.
+/// Converts the error of an internal request as etcd's Lock and Election services do: the message is kept and the code
+/// becomes `Unknown`, except for `DeadlineExceeded`.
 pub(super) fn passed_on(status: Status) -> Status {
     if status.code() == Code::DeadlineExceeded { status } else { Status::unknown(status.message()) }
 }
 
-/// Asks for the owner's key.
+/// Builds the range request for the owner's key.
 pub(super) fn oldest(name: &Bytes) -> pb::RangeRequest {
     pb::RangeRequest {
         key: prefix(name),
@@ -284,23 +288,23 @@ pub(super) fn oldest(name: &Bytes) -> pb::RangeRequest {
     }
 }
 
-/// Asks for the changes of a range from this revision on.
+/// Builds a request to watch a range from revision `start`.
 pub(super) fn changes(key: Bytes, range_end: Bytes, start: i64, filter: Filter) -> Create {
     let interest = WatchOptions { filter, ..WatchOptions::default() };
     Create { id: 0, key, range_end, start, interest, progress: false }
 }
 
-/// What the keys of a name begin with.
+/// The common prefix of a name's keys.
 pub(super) fn prefix(name: &Bytes) -> Bytes {
     [name, &b"/"[..]].concat().into()
 }
 
-/// The first key behind them.
+/// The exclusive range end for that prefix.
 pub(super) fn prefix_end(name: &Bytes) -> Bytes {
     [name, &b"0"[..]].concat().into()
 }
 
-/// The key of a lease, which Go writes in hexadecimal, with a sign.
+/// The key for a lease. The ID is formatted as Go formats it: in hexadecimal, with a sign.
 fn own_key(name: &Bytes, lease: i64) -> Bytes {
     let sign = if lease < 0 { "-" } else { "" };
     [name, format!("/{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat().into()
@@ -321,7 +325,7 @@ fn ops<const N: usize>(ops: [Op; N]) -> Vec<pb::RequestOp> {
     ops.map(|op| pb::RequestOp { request: Some(op) }).into()
 }
 
-/// The first key that a range of a transaction found.
+/// The first key of the range response at `index` in a transaction response.
 fn found(response: &pb::TxnResponse, place: usize) -> Option<&mvccpb::KeyValue> {
     match &response.responses.get(place)?.response {
         Some(OpResponse::ResponseRange(range)) => range.kvs.first(),

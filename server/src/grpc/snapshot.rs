@@ -1,6 +1,7 @@
-//! The stream of a snapshot: etcd's database file in pieces, and its SHA-256 behind it.
+//! Streams a snapshot to a client: etcd's database file in chunks, followed by its SHA-256.
 //!
-//! The file was made before the first piece leaves, so a slow client holds a file on the disk and one piece in memory, and nothing else.
+//! The file is complete before the first chunk is sent, so a slow client holds only a file on disk and one chunk in
+//! memory.
 
 use std::time::Duration;
 
@@ -16,26 +17,25 @@ use crate::auth::Administrator;
 use crate::context::ServerContext;
 use crate::status::{self, Refused};
 
-/// Bytes of a piece, as in etcd.
+/// Same chunk size as in etcd.
 const PIECE_BYTES: usize = 32 * 1024;
-/// Bytes that are read at once.
+/// Size of one file read.
 const READ_BYTES: usize = 8 * PIECE_BYTES;
 
-/// The rest after as many, so that a fast client leaves the processor to the others: at most some 100 MB a second.
+/// Pause after each read, so that a fast client does not monopolize the CPU. Limits throughput to about 100 MB/s.
 const REST: Duration = Duration::from_millis(2);
 
-/// How long a client may take nothing: then its copy goes, for the room of the disk and for others who wait.
+/// How long a client may stall. Its snapshot file is then dropped, to free disk space and make way for waiting clients.
 const PATIENCE: Duration = Duration::from_mins(5);
 
-/// A stream of pieces.
 pub(super) type Pieces = mpsc::Sender<Result<pb::SnapshotResponse, Status>>;
 
-/// Makes a copy of everything that is applied now.
+/// Creates a snapshot file that includes everything applied so far.
 pub(super) async fn copy<B: Backend>(member: &ServerContext<B>, _: &Administrator) -> Result<StoreCopy, Status> {
     let flushed = tokio::time::timeout(member.limits().timeout, member.driver().flush()).await;
     match flushed {
         Ok(flushed) => flushed.map_err(|why| status::status(status::unanswered(why)))?,
-        // The store does not take what is applied: there is no room for it.
+        // The store cannot commit the applied entries because the disk is full.
         Err(_) => return Err(Refused::Timeout.into()),
     }
     member.maintenance().copies.make().await.map_err(refused)
@@ -53,7 +53,7 @@ fn refused(why: CopyError) -> Status {
     }
 }
 
-/// Sends the copy, until all of it is sent or nobody takes it.
+/// Streams the snapshot until it is complete or the client stops reading.
 pub(super) async fn send(copied: StoreCopy, version: String, pieces: Pieces) {
     let mut hash = Sha256::new();
     let (size, mut sent) = (copied.size_bytes(), 0);
@@ -85,7 +85,7 @@ pub(super) async fn send(copied: StoreCopy, version: String, pieces: Pieces) {
         }
         tokio::time::sleep(REST).await;
     }
-    // Its room on the disk does not wait for a client who takes everything but the end.
+    // Free the disk space now, in case the client never reads the final message.
     drop(copied);
     let blob = Bytes::copy_from_slice(&hash.finalize());
     let _ = pieces.send(Ok(pb::SnapshotResponse { header: None, remaining_bytes: 0, blob, version })).await;

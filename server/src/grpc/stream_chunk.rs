@@ -1,9 +1,10 @@
-//! How many keys the next chunk of a range stream gets: etcd's rule, which aims at the size of a request.
+//! Chooses the number of keys in the next chunk of a range stream. This is etcd's rule, which targets the request size
+//! limit.
 
-/// The first chunk.
+/// Keys in the first chunk.
 const KEYS_FIRST: usize = 10;
 
-/// The size of the next chunk.
+/// Adaptive chunk size of one stream.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) struct ChunkSize {
     keys: usize,
@@ -11,7 +12,6 @@ pub(super) struct ChunkSize {
 }
 
 impl ChunkSize {
-    /// A stream that aims at `target_bytes` a chunk.
     #[must_use]
     pub(super) const fn new(target_bytes: usize) -> Self {
         Self { keys: KEYS_FIRST, target_bytes }
@@ -23,7 +23,7 @@ impl ChunkSize {
         self.keys
     }
 
-    /// A chunk came out at `bytes`: doubles after a chunk below half of the target, halves after one above twice the target.
+    /// Adapts to a chunk of `bytes`: doubles the key count below half the target, and halves it above twice the target.
     pub(super) const fn on_chunk(&mut self, bytes: usize) {
         if bytes < self.target_bytes / 2 {
             self.keys = self.keys.saturating_mul(2);

@@ -1,7 +1,8 @@
-//! The Watch service: decode, ask, encode.
+//! The gRPC Watch service.
 //!
-//! The half of a stream that takes requests runs as a task of its own, which also ends the stream at a shutdown. A client that has nothing more to ask still gets everything. The
-//! half that answers is driven by the client's appetite; what keys held before is looked up only when the answer is on its way.
+//! A separate task reads each stream's requests, and also ends the stream on shutdown. A client that half-closes its
+//! stream still receives all responses. Responses are produced only as fast as the client reads them, and previous
+//! values are looked up only when a response is about to be sent.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -25,13 +26,12 @@ use crate::status::Refused;
 use crate::watch::frames::Frames;
 use crate::watch::handle::{FanoutStopped, WatchStreamHandle};
 
-/// The service over a member.
+/// Implements the Watch service for one member.
 pub struct WatchService<B> {
     member: ServerContext<B>,
 }
 
 impl<B: Backend> WatchService<B> {
-    /// The service over `member`.
     #[must_use]
     pub const fn new(member: ServerContext<B>) -> Self {
         Self { member }
@@ -68,7 +68,7 @@ impl<B: Backend> Watch for WatchService<B> {
     }
 }
 
-/// Takes requests until there are no more.
+/// Handles requests until the client's side of the stream ends.
 async fn read<B: Backend>(
     member: ServerContext<B>,
     caller: Caller,
@@ -79,7 +79,7 @@ async fn read<B: Backend>(
     loop {
         let request = match stream.message().await {
             Ok(Some(request)) => request,
-            // The client has nothing more to ask.
+            // The client half-closed the stream.
             Ok(None) => return,
             Err(status) if status.code() == Code::Cancelled => {
                 requests.outbox.end(Refused::WatchCanceled.into());
@@ -93,7 +93,8 @@ async fn read<B: Backend>(
         };
         let asked = match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => {
-                // A stream keeps the token that it began with. Ended, its client logs in again and resumes its watchers.
+                // A stream keeps the token it was opened with. If a snapshot install invalidated that token, end the
+                // stream so that the client reauthenticates and resumes its watchers.
                 if token_losses != member.store().token_losses() && member.identify(&caller).await.is_err() {
                     return requests.outbox.end(Refused::Stopped.into());
                 }
@@ -125,7 +126,7 @@ fn create(request: &pb::WatchCreateRequest) -> Create {
     }
 }
 
-/// The stream's frames as messages, for a transport that takes no encoded frames, such as the simulator's.
+/// Decodes the stream's frames into messages, for transports that cannot send encoded frames, such as the simulator's.
 pub struct Responses<B: Backend> {
     /// `None` if the transport sends the frames itself.
     frames: Option<Frames<B>>,

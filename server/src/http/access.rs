@@ -1,6 +1,7 @@
-//! Pages in browsers, as far as they may use the HTTP paths of clients: by the host for which they ask (`--host-whitelist`), and by where they come from (`--cors`).
+//! Browser access control for the client HTTP endpoints, by requested host (`--host-whitelist`) and by origin
+//! (`--cors`).
 //!
-//! gRPC is not concerned: no page can send it.
+//! gRPC is exempt because a web page cannot send it.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -17,17 +18,17 @@ use crate::http::text;
 use crate::transport::connections::Secured;
 use crate::transport::grpc::has_type_of_grpc;
 
-/// Different hosts of which the log tells in a while.
+/// Maximum number of distinct rejected hosts logged per rate-limit interval.
 const TOLD_MAX: usize = 8;
 
-/// Who may come.
+/// The host and origin allowlists.
 #[derive(Debug)]
 pub(crate) struct Access {
     allowed: Browsers,
     told: Mutex<Repeats<String>>,
 }
 
-/// What a browser is to learn from the answer: the origin whose pages may read it.
+/// The `Access-Control-Allow-Origin` value for a response, if any.
 #[derive(Debug)]
 pub(crate) struct Cors(Option<HeaderValue>);
 
@@ -36,14 +37,14 @@ impl Access {
         Self { allowed, told: Mutex::new(Repeats::new(TOLD_MAX)) }
     }
 
-    /// Lets a request in, or answers it.
+    /// Admits a request, or returns the response that rejects it.
     pub(crate) fn admit<B>(&self, request: &Request<B>) -> Result<Cors, Box<Response<Body>>> {
         let is_secured = request.extensions().get::<Secured>().is_some();
         if belongs_to_grpc(request) {
             return Ok(Cors(None));
         }
         let host = host(request);
-        // By TLS a page gets no further than the certificate.
+        // With TLS, certificate verification already prevents DNS rebinding.
         if !is_secured && !allows(&self.allowed.hosts, host) {
             let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
             if told.may_tell(host.chars().take(256).collect()) {
@@ -73,7 +74,8 @@ impl Cors {
     }
 }
 
-/// Without TLS all of HTTP/2 does, as in etcd. By TLS, browsers speak it, too.
+/// Without TLS, all HTTP/2 requests count as gRPC, as in etcd. With TLS, browsers also use HTTP/2, so the content type
+/// decides.
 pub(super) fn belongs_to_grpc<B>(request: &Request<B>) -> bool {
     let is_secured = request.extensions().get::<Secured>().is_some();
     request.version() == Version::HTTP_2 && (!is_secured || has_type_of_grpc(request))
@@ -83,14 +85,14 @@ fn allows(list: &[String], what: &str) -> bool {
     list.iter().any(|allowed| allowed == "*" || allowed == what)
 }
 
-/// The host for which somebody asks, without its port.
+/// The requested host, without the port.
 fn host<B>(request: &Request<B>) -> &str {
     let said = || request.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     let host = request.uri().authority().map_or_else(said, |authority| authority.as_str());
     split_host_port(host).map_or(host, |(host, _port)| host)
 }
 
-/// etcd's words.
+/// etcd's error text.
 fn unrecognized(host: &str) -> String {
     format!(
         "\netcd received your request, but the Host header was unrecognized.\n\n\
@@ -113,7 +115,7 @@ mod tests {
         Access::new(Browsers { origins: list(origins), hosts: list(hosts) })
     }
 
-    /// The status of a refusal, or the origin that is allowed.
+    /// Returns the status code of a rejection, or the allowed origin.
     fn admitted(access: &Access, host: &str, origin: &str, is_secured: bool) -> String {
         let mut request = Request::get("/version").header(HOST, host).header(ORIGIN, origin).body(()).unwrap();
         if is_secured {

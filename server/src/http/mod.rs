@@ -1,8 +1,13 @@
-//! What clients and peers get over plain HTTP: version, health, metrics.
+//! The plain HTTP endpoints for clients and peers: version, health and metrics.
 //!
-//! Paths, bodies and status codes are etcd's (`docs/protocol/http.md`). A gRPC request to a method that does not exist is answered in gRPC's way.
+//! Paths, bodies and status codes match etcd (`docs/protocol/http.md`). A gRPC request for an unknown method gets a
+//! gRPC error.
 //!
-//! Beside this file: [`access`] (which pages and hosts may ask), [`invalid_grpc`], [`paths`] (what is answered before a path is looked up), [`status_page`], [`vars`] (`/debug/vars`).
+//! - [`access`]: host whitelist and CORS
+//! - [`invalid_grpc`]: malformed gRPC requests
+//! - [`paths`]: responses sent before routing
+//! - [`status_page`]: the HTML status page
+//! - [`vars`]: `/debug/vars`
 
 pub(crate) mod access;
 mod invalid_grpc;
@@ -53,7 +58,7 @@ struct WithMember<B> {
     member: ServerContext<B>,
 }
 
-/// The HTTP paths of clients, beside gRPC or on a port of their own (`--listen-client-http-urls`).
+/// The client HTTP routes, on the gRPC port or on a separate one (`--listen-client-http-urls`).
 pub(crate) fn client_router<B: Backend>(
     member: ServerContext<B>,
     metrics: Metrics,
@@ -84,7 +89,7 @@ pub(crate) fn client_router<B: Backend>(
         }))
 }
 
-/// The paths of Go's profiler, for `--enable-pprof`: a refusal in the form that `go tool pprof` prints.
+/// Go's profiler routes for `--enable-pprof`. They return an error in the form that `go tool pprof` prints.
 pub(crate) fn profiler_router() -> Router {
     let refuse = any(async || {
         let why = "detcd has no Go runtime to profile. For CPU: perf record -g -p PID. For memory: process_resident_memory_bytes in /metrics\n";
@@ -96,12 +101,12 @@ pub(crate) fn profiler_router() -> Router {
     paths.into_iter().fold(Router::new(), |router, path| router.route(path, refuse.clone()))
 }
 
-/// What a port has besides gRPC whose HTTP paths are on ports of their own.
+/// The fallback for a gRPC-only port, used when HTTP is served on separate ports.
 pub(crate) fn no_router() -> Router {
     Router::new().fallback(async |request: Request<Body>| invalid_grpc::on_grpc_port(&request))
 }
 
-/// What a port has that was asked for with `--listen-metrics-urls`.
+/// The routes of a `--listen-metrics-urls` port.
 pub(crate) fn metrics_router<B: Backend>(member: ServerContext<B>, metrics: Metrics) -> Router {
     monitoring_paths()
         .route("/", get(status_page::page::<B>).fallback(no_path))
@@ -115,7 +120,7 @@ fn http_paths<B: Backend>(client: Client<B>) -> Router {
     monitoring_paths().route("/debug/vars", any(variables::<B>)).with_state(client).merge(peer_paths(member))
 }
 
-/// How the member is.
+/// Health checks and metrics.
 fn monitoring_paths<B: Backend>() -> Router<Client<B>> {
     let health = Router::new().route("/health", any(health::<B>));
     health.merge(LIVEZ.router()).merge(READYZ.router()).route("/metrics", any(scrape::<B>))
@@ -128,7 +133,7 @@ async fn answered_early(request: Request<Body>, next: Next, port: Port) -> Respo
     }
 }
 
-/// Everything on a peer port.
+/// The general routes of a peer port, and its fallback.
 pub(crate) fn peer_router<B: Backend>(member: ServerContext<B>) -> Router {
     peer_paths(member).fallback(not_found)
 }
@@ -137,7 +142,7 @@ fn peer_paths<B: Backend>(member: ServerContext<B>) -> Router {
     Router::new().route("/version", any(version::<B>)).with_state(WithMember { member })
 }
 
-/// A reply as Go's `http.Error` writes it.
+/// Builds a response like Go's `http.Error`.
 pub(crate) fn text(status: StatusCode, body: String) -> Response<Body> {
     let mut response = Response::new(Body::from(body));
     *response.status_mut() = status;
@@ -160,7 +165,7 @@ async fn not_found(uri: Uri, headers: HeaderMap) -> Response<Body> {
     no_path().await
 }
 
-/// `Some` if the method is not GET: etcd names the one it allows.
+/// Returns a 405 response unless the method is GET. Like etcd, it sets `Allow`.
 fn refuse_method(method: &Method) -> Option<Response<Body>> {
     if method == Method::GET {
         return None;
@@ -186,7 +191,7 @@ async fn version<B: Backend>(State(with): State<WithMember<B>>, method: Method) 
     response
 }
 
-/// The values of one query parameter, repeated or not.
+/// All values of the query parameter `name`.
 fn parameters<'a>(query: Option<&'a str>, name: &'a str) -> impl Iterator<Item = &'a str> {
     let pairs = query.unwrap_or_default().split('&');
     pairs.filter_map(move |pair| {
@@ -231,7 +236,7 @@ async fn variables<B: Backend>(State(client): State<Client<B>>, method: Method) 
     response
 }
 
-/// The name of a raised alarm that is not excluded.
+/// The name of an active alarm that is not excluded.
 fn alarm<B: Backend>(member: &ServerContext<B>, excluded: &[&str]) -> Option<&'static str> {
     member.store().alarms().iter().map(|alarm| alarm_name(alarm.kind)).find(|name| !excluded.contains(name))
 }
@@ -313,7 +318,7 @@ async fn checked<B: Backend>(
     text(StatusCode::OK, if verbose { format!("{report}ok\n") } else { "ok\n".to_owned() })
 }
 
-/// The checks of one path: all of them, or the one that is named behind it.
+/// The checks of one endpoint. Its path runs all of them, and a subpath runs the named one.
 #[derive(Clone, Copy, Debug)]
 struct Checks {
     kind: &'static str,
@@ -342,13 +347,13 @@ impl Checks {
             return checked(&client, self.kind, self.all, &excluded, query.as_deref()).await;
         };
         match self.all.iter().find(|check| check.name() == name) {
-            // Who asks for one check gets it.
+            // `exclude` does not apply to a check that is requested by name.
             Some(check) => checked(&client, self.kind, &[*check], &[], query.as_deref()).await,
             None => no_path().await,
         }
     }
 
-    /// The path and everything behind it.
+    /// Routes the endpoint and its subpaths.
     fn router<B: Backend>(self) -> Router<Client<B>> {
         let root = move |State(client), method, RawQuery(query)| self.answer::<B>(client, None, method, query);
         let one = move |State(client), extract::Path(name), method, RawQuery(query)| {

@@ -1,4 +1,5 @@
-//! What etcd's server makes of an HTTP request before it looks for the path: an answer to who only asks for options, as load balancers do, and the way to a path that is written clumsily.
+//! Responses that etcd's HTTP server sends before routing: to `OPTIONS` requests, which load balancers send, and
+//! redirects from non-canonical paths.
 
 use axum::body::Body;
 use axum::http::header::{CONTENT_TYPE, HeaderValue, LOCATION};
@@ -6,7 +7,7 @@ use axum::http::{Method, Request, Response, StatusCode};
 
 use super::access::belongs_to_grpc;
 
-/// Whose port it is.
+/// The kind of listener that received a request.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Port {
     Client,
@@ -14,7 +15,7 @@ pub(crate) enum Port {
     Peer,
 }
 
-/// The answer to a request that no path needs to see.
+/// Returns the response to a request that needs no routing.
 pub(crate) fn answer<B>(request: &Request<B>, port: Port) -> Option<Response<Body>> {
     let (method, path) = (request.method(), request.uri().path());
     if belongs_to_grpc(request) {
@@ -26,7 +27,7 @@ pub(crate) fn answer<B>(request: &Request<B>, port: Port) -> Option<Response<Bod
     clean(path).map(|clean| lead_to(request, &clean))
 }
 
-/// Sends a client to another path with the same query.
+/// Redirects to `path`, keeping the query.
 pub(crate) fn lead_to<B>(request: &Request<B>, path: &str) -> Response<Body> {
     let location = request.uri().query().map_or_else(|| path.to_owned(), |query| format!("{path}?{query}"));
     let mut response = Response::new(Body::empty());
@@ -40,7 +41,7 @@ pub(crate) fn lead_to<B>(request: &Request<B>, path: &str) -> Response<Body> {
     response
 }
 
-/// The path without repeated slashes and dots, if it has any.
+/// Removes repeated slashes and dot segments. Returns `None` if the path is already clean.
 fn clean(path: &str) -> Option<String> {
     if !path.starts_with('/') {
         return None;
@@ -58,7 +59,6 @@ fn clean(path: &str) -> Option<String> {
     (clean != path).then_some(clean)
 }
 
-/// As text of a page.
 pub(super) fn escaped(plain: &str) -> String {
     let mut text = String::new();
     for character in plain.chars() {

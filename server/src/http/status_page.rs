@@ -1,6 +1,7 @@
-//! `/` of the metrics port: how the member and its cluster are, for people.
+//! The HTML status page for the member and its cluster, served at `/` on the metrics port.
 //!
-//! Invariant: it asks no other member, so it answers when the cluster does not. It has no script, loads nothing, and names no key, user or address, since the port may be open to all.
+//! It contacts no other member, so it works while the cluster is down. Because the port may be public, it has no
+//! scripts, loads no resources, and shows no keys, users or addresses.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use futures_util::future::join_all;
 use super::paths::escaped;
 use super::{Client, alarm_name};
 
-/// For the driver to tell how far the others are.
+/// Timeout for reading a member's replication progress from the driver.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 const HEAD: &str = r#"<!doctype html><html lang="en"><meta charset="utf-8">

@@ -1,6 +1,6 @@
-//! `/debug/vars`: what this process is, in the shape of Go's published variables.
+//! `/debug/vars`: process information in the format of Go's `expvar`.
 //!
-//! Of `memstats` there are only the keys that mean something without Go's collector.
+//! `memstats` has only the keys that are meaningful without Go's garbage collector.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -10,7 +10,7 @@ use detcd_server::context::ServerContext;
 use detcd_server::flags::redact::redacted_command_line;
 use nix::sys::resource::{Resource, getrlimit};
 
-/// The variables, as JSON, in the order of their names.
+/// Renders the variables as JSON, sorted by name.
 pub(crate) fn text<B: Backend>(member: &ServerContext<B>) -> String {
     let (limit, _) = getrlimit(Resource::RLIMIT_NOFILE).unwrap_or_default();
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
@@ -27,14 +27,14 @@ pub(crate) fn text<B: Backend>(member: &ServerContext<B>) -> String {
     out
 }
 
-/// A line of the process's status, which counts in kilobytes.
+/// Reads a field of `/proc/self/status` and converts it from kB to bytes.
 fn bytes(status: &str, name: &str) -> u64 {
     let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
     let kilobytes = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
     kilobytes.unwrap_or(0) * 1024
 }
 
-/// Where Raft stands. A leader tells how far its members are: here, itself.
+/// The Raft status. A leader also reports `progress`, but only its own.
 fn raft<B: Backend>(member: &ServerContext<B>) -> String {
     let gauges = member.driver().gauges();
     let (id, leader) = (member.identity().member, gauges.leader().map_or(0, |leader| leader.0));

@@ -1,23 +1,24 @@
-//! A message as JSON, written while its bytes come: neither has to be in memory whole.
+//! Streaming conversion from protobuf to JSON. Neither the input nor the output has to be in memory in full.
 //!
-//! The bytes may be cut anywhere. They are this server's own, as prost writes them: the elements of a list stand together, so a list is written as it comes.
+//! The input may be split at any byte. It is this server's own output, encoded by prost. The elements of a repeated
+//! field are therefore contiguous, and a list can be written incrementally.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use detcd_proto::schema::{Field, Kind, Message};
 
-/// These are not the bytes of such a message.
+/// The input is not a valid encoding of the named message.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("these are not the bytes of {0}")]
 pub struct Malformed(&'static str);
 
-/// Writes one message.
+/// Writes one message as JSON.
 #[derive(Debug)]
 pub struct JsonWriter {
-    /// The messages under way, each inside the one before.
+    /// The unfinished messages, outermost first.
     open: Vec<Open>,
     next: Next,
-    /// How many bytes have come.
+    /// Input bytes consumed so far.
     position: usize,
 }
 
@@ -25,29 +26,29 @@ pub struct JsonWriter {
 struct Open {
     message: &'static Message,
     end: usize,
-    /// The list whose elements come.
+    /// Field number of the repeated field being written.
     list: Option<u32>,
     is_empty: bool,
 }
 
-/// What comes next.
+/// What the parser expects next.
 #[derive(Clone, Copy, Debug)]
 enum Next {
-    /// A number, of which there are so many bits.
+    /// A varint, of which `bits` bits have been read.
     Number { means: Means, value: u64, bits: u32 },
-    /// So many bytes of a text.
+    /// This many remaining bytes of a string field.
     Text(usize),
-    /// So many bytes, of which some wait until there are three.
+    /// The rest of a bytes field. Up to two bytes are held back to complete a base64 group.
     Bytes { left: usize, held: [u8; 3], count: usize },
 }
 
-/// What a number means.
+/// What a varint encodes.
 #[derive(Clone, Copy, Debug)]
 enum Means {
     Key,
     Value(&'static Field),
     Length(&'static Field),
-    /// One of several in a row, which ends there.
+    /// An element of a packed repeated field, which ends at offset `end`.
     Element {
         of: &'static Field,
         end: usize,
@@ -64,7 +65,7 @@ impl Next {
 }
 
 impl JsonWriter {
-    /// Begins a message of `length` bytes.
+    /// Starts a message of `length` bytes.
     #[must_use]
     pub fn new(message: &'static Message, length: usize, out: &mut Vec<u8>) -> Self {
         let mut writer = Self { open: Vec::new(), next: Next::KEY, position: 0 };
@@ -73,16 +74,16 @@ impl JsonWriter {
         writer
     }
 
-    /// How many bytes of the message are still to come.
+    /// Number of input bytes still expected.
     #[must_use]
     pub fn left(&self) -> usize {
         self.open.first().map_or(0, |whole| whole.end - self.position)
     }
 
-    /// Writes what these bytes say. There must not be more of them than are left.
+    /// Converts the next chunk of input, which must not be longer than the rest of the message.
     ///
     /// # Errors
-    /// They are not of this message.
+    /// The bytes are not a valid encoding of the message.
     pub fn write(&mut self, mut bytes: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
         assert!(bytes.len() <= self.left());
         let malformed = Malformed(self.open.first().map_or("", |whole| whole.message.name));
@@ -125,7 +126,7 @@ impl JsonWriter {
         Ok(())
     }
 
-    /// Goes on with a text or bytes, or ends them.
+    /// Continues a string or bytes field, or closes it if no bytes remain.
     fn rest(&self, next: Next, left: usize, out: &mut Vec<u8>) -> Next {
         if left > 0 {
             return next;
@@ -139,14 +140,14 @@ impl JsonWriter {
         self.open.push(Open { message, end: self.position + length, list: None, is_empty: true });
     }
 
-    /// Ends the messages whose last byte has come.
+    /// Closes every message whose last byte has been consumed.
     fn close(&mut self, out: &mut Vec<u8>) {
         while let Some(ended) = self.open.pop_if(|open| open.end == self.position) {
             out.extend_from_slice(if ended.list.is_some() { b"]}" } else { b"}" });
         }
     }
 
-    /// Begins a field, or the next element of one.
+    /// Starts a field, or the next element of a repeated field.
     fn begin(&mut self, field: &Field, out: &mut Vec<u8>) -> Option<()> {
         let open = self.open.last_mut()?;
         if open.list == Some(field.number) {
@@ -169,7 +170,7 @@ impl JsonWriter {
         Some(())
     }
 
-    /// A number is complete. `None`: it makes no sense.
+    /// Handles a complete varint. Returns `None` if it is invalid here.
     fn number(&mut self, means: Means, value: u64, out: &mut Vec<u8>) -> Option<Next> {
         let field = match means {
             Means::Key => {
@@ -224,7 +225,7 @@ impl JsonWriter {
 }
 
 fn write_number(kind: Kind, value: u64, out: &mut Vec<u8>) -> Option<()> {
-    // Numbers of 32 bits are as long on the wire as those of 64 if they are negative.
+    // A negative 32-bit value is sign-extended to 64 bits on the wire.
     let short = value as u32;
     let text = match kind {
         Kind::Bool => (value != 0).to_string(),
@@ -243,7 +244,7 @@ fn write_number(kind: Kind, value: u64, out: &mut Vec<u8>) -> Option<()> {
     Some(())
 }
 
-/// Writes a part of a text. What has to be escaped is one byte, so the text may be cut anywhere.
+/// Writes a chunk of a string. Only single-byte characters need escaping, so the string may be split anywhere.
 fn text(part: &[u8], out: &mut Vec<u8>) {
     for byte in part {
         match byte {
@@ -257,7 +258,7 @@ fn text(part: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// Writes a part of some bytes, three of which are four letters: one or two may have to wait.
+/// Base64-encodes a chunk. Encoding works on groups of three bytes, so one or two may be held back for the next call.
 fn base64(
     (mut held, mut count): ([u8; 3], usize),
     mut part: &[u8],
@@ -299,7 +300,7 @@ mod tests {
     use super::super::to_proto::encode;
     use super::*;
 
-    /// The JSON of a message whose bytes come in pieces of this size.
+    /// Converts a message to JSON, feeding it in chunks of `size` bytes.
     fn json(message: &'static Message, bytes: &[u8], size: usize) -> Result<String, Malformed> {
         let mut out = Vec::new();
         let mut writer = JsonWriter::new(message, bytes.len(), &mut out);
@@ -310,7 +311,7 @@ mod tests {
         Ok(String::from_utf8(out).expect("texts are UTF-8"))
     }
 
-    /// Writes fields of a message, whatever the script says.
+    /// Encodes an arbitrary message, driven by the bytes of `script`.
     fn fill(message: &Message, script: &mut impl Iterator<Item = u8>, depth: usize) -> Vec<u8> {
         let mut out = Vec::new();
         for field in message.fields {
@@ -345,7 +346,7 @@ mod tests {
     }
 
     proptest! {
-        /// With a library that has the whole message in memory as its twin.
+        /// The reference is prost-reflect, which holds the whole message in memory.
         #[test]
         fn any_message_is_what_its_twin_says_and_comes_back(
             at in 0..2 * METHODS.len(),
@@ -382,7 +383,7 @@ mod tests {
     fn bytes_that_mean_something_else_are_refused() {
         let range = METHODS.iter().find(|method| method.path.ends_with("/Range")).unwrap().output;
         let refused = Err(Malformed("etcdserverpb.RangeResponse"));
-        // A field that nobody knows, a kind of value that nobody writes, a message that ends behind the one around it.
+        // An unknown field, an unsupported wire type, and fields that overrun their enclosing message.
         for bytes in [&[0x78, 1][..], &[0x25, 0, 0, 0, 0], &[0x0a, 3, 8], &[0x0a, 2, 8, 0x80, 1]] {
             assert_eq!(json(range, bytes, 9), refused, "{bytes:?}");
         }

@@ -1,9 +1,9 @@
-//! What the fuzzer calls, and a stable test too: any text as requests in JSON.
+//! Fuzzing entry point for JSON requests, also run by a test on stable Rust.
 //!
-//! The invariants it checks, whatever the text: reading ends, without a panic, in messages or an error that says something; it does not matter where the text was cut; and a message comes back as
-//! JSON that means the same message.
-//!
-//! The text: the path of a method, and behind the first line what is sent there.
+//! The first line of the input is a method path, and the rest is the request body. For any input:
+//! - Parsing terminates without a panic, and yields messages or a descriptive error.
+//! - The result does not depend on how the input is split into chunks.
+//! - A message converted back to JSON encodes to the same message.
 
 use bytes::Bytes;
 use detcd_proto::schema::{METHODS, Message};
@@ -12,13 +12,13 @@ use super::from_proto::JsonWriter;
 use super::to_proto::encode;
 use super::values::Values;
 
-/// The longest value. Fuzzers send less.
+/// Value size limit, larger than any fuzzer input.
 const VALUE_BYTES_MAX: usize = 1 << 20;
 
-/// Reads the text: the JSON of each message, or why there is none.
+/// Parses the input, and returns the JSON of each message or its error.
 ///
 /// # Panics
-/// If one of the promises above is broken: then there is a bug.
+/// If one of the invariants in the module documentation is violated.
 #[must_use]
 pub fn ask(input: &[u8]) -> Vec<Result<String, String>> {
     let end = input.iter().position(|byte| *byte == b'\n').unwrap_or(input.len());

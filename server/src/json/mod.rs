@@ -1,9 +1,13 @@
-//! JSON for messages of protobuf, in the dialect of etcd's gateway: names as in the .proto files, numbers of 64 bits and bytes as texts.
+//! Converts between JSON and protobuf in the format of etcd's gRPC gateway: field names as in the .proto files, and
+//! 64-bit integers and bytes as strings.
 //!
-//! Bytes of one form become bytes of the other, with no message in between: the tables of [`detcd_proto::schema`] say what they mean.
-//! What clients send is taken as Go's libraries take it, and refused in their words.
+//! The conversion goes from bytes to bytes without an intermediate message, driven by the tables in
+//! [`detcd_proto::schema`]. Client input is accepted as Go's libraries accept it, and rejected with their error
+//! messages.
 //!
-//! Reading order: [`values`] (where a value ends, in text that comes in pieces), [`to_proto`] (a value as a message), [`from_proto`] (a message as text, piece by piece).
+//! - [`values`]: splits chunked input into JSON values
+//! - [`to_proto`]: encodes a JSON value as a message
+//! - [`from_proto`]: streams a message as JSON
 
 pub mod from_proto;
 pub mod fuzz;

@@ -1,7 +1,7 @@
-//! A JSON value as the bytes of a message.
+//! Encodes a JSON value as a protobuf message.
 //!
-//! Fields are written in the order in which they come, which every reader of protobuf takes. What etcd's gateway passes over is passed over here, too: unknown fields
-//! and unknown names of enums.
+//! Fields are written in input order, which every protobuf decoder accepts. Unknown fields and unknown enum names are
+//! ignored, as in etcd's gateway.
 
 use base64::Engine as _;
 use base64::alphabet::{Alphabet, STANDARD, URL_SAFE};
@@ -12,13 +12,13 @@ use prost::encoding::{WireType, encode_key, encode_varint};
 
 use super::tokens::{Token, Tokens};
 
-/// Messages inside messages: more are refused by who decodes the result.
+/// Maximum message nesting. The protobuf decoder would reject anything deeper.
 const DEPTH_MAX: usize = 100;
 
-/// Writes a value that [`super::values`] has found as a message of this type, behind what `out` has already.
+/// Encodes a value found by [`super::values`] as a message of the given type, appending to `out`.
 ///
 /// # Errors
-/// It does not fit the type. The text is that of Go's `protojson`.
+/// The value does not match the type. The error text is that of Go's `protojson`.
 pub fn encode(value: &[u8], message: &Message, out: &mut Vec<u8>) -> Result<(), String> {
     Encoder { tokens: Tokens::new(value), out }.message(message, DEPTH_MAX)
 }
@@ -72,7 +72,7 @@ impl Encoder<'_> {
                 self.field(field, depth)?;
             }
         } else {
-            // Numbers stand together behind one key.
+            // Numeric elements are packed under a single key.
             let mut numbers = Vec::new();
             while self.tokens.peek() != b']' {
                 if let Some(number) = self.number(field)? {
@@ -89,7 +89,7 @@ impl Encoder<'_> {
     }
 
     fn field(&mut self, field: &Field, depth: usize) -> Result<(), String> {
-        // What has its default value is not written where nobody could tell.
+        // Default values are omitted, except in repeated fields and oneofs, where presence is observable.
         let is_told = field.is_repeated || field.oneof.is_some();
         match field.kind {
             Kind::Message(message) => self.with_length(field, |encoder| encoder.message(message, depth - 1)),
@@ -118,7 +118,7 @@ impl Encoder<'_> {
         }
     }
 
-    /// A number, a switch or a name of an enum, as it is written; `None` for a name that nobody knows.
+    /// Parses an integer, bool or enum into its varint value. Returns `None` for an unknown enum name.
     fn number(&mut self, field: &Field) -> Result<Option<u64>, String> {
         let token = self.tokens.next()?;
         let signed = |number: i64| number.cast_unsigned();
@@ -138,7 +138,7 @@ impl Encoder<'_> {
         number.map(Some).ok_or_else(|| self.invalid(field))
     }
 
-    /// Writes something whose length is only known when it is there.
+    /// Writes a length-delimited field whose length is known only after its content is written.
     fn with_length(
         &mut self,
         field: &Field,
@@ -170,18 +170,19 @@ impl Encoder<'_> {
     }
 }
 
-/// Go's readers of base64 do not mind bits that are too many.
+/// Go's base64 decoders allow non-zero trailing bits.
 const fn reader(alphabet: &Alphabet, is_padded: bool) -> GeneralPurpose {
     let padding = if is_padded { RequireCanonical } else { RequireNone };
     let config = GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true).with_decode_padding_mode(padding);
     GeneralPurpose::new(alphabet, config)
 }
 
-/// By alphabet, then by whether the end is filled up.
+/// Indexed by alphabet, then by whether the input is padded.
 const READERS: [[GeneralPurpose; 2]; 2] =
     [[reader(&STANDARD, false), reader(&STANDARD, true)], [reader(&URL_SAFE, false), reader(&URL_SAFE, true)]];
 
-/// Writes the bytes that a text stands for, behind their length. As in Go, either alphabet will do, and so will a text that is not filled up.
+/// Decodes base64 and writes the bytes with a length prefix. As in Go, both alphabets are accepted and padding is
+/// optional.
 fn bytes(text: &str, out: &mut Vec<u8>) -> Option<()> {
     let is_padded = text.len().is_multiple_of(4);
     let reader = &READERS[usize::from(text.contains(['-', '_']))][usize::from(is_padded)];

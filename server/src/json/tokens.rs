@@ -1,10 +1,11 @@
-//! The tokens of a value that [`super::values`] has found: its commas, colons and brackets are where they belong, so only texts can still be wrong.
+//! Tokenizes a value found by [`super::values`]. Its structure is already validated, so only string contents can still
+//! be invalid.
 //!
-//! Errors tell their place as Go's `protojson` does.
+//! Errors report their position as Go's `protojson` does.
 
 use std::borrow::Cow;
 
-/// A part of a value. Commas and colons say nothing that their neighbours do not.
+/// A JSON token. Commas and colons are skipped, because the neighbouring tokens imply them.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Token<'a> {
     Object,
@@ -17,12 +18,12 @@ pub(super) enum Token<'a> {
     Null,
 }
 
-/// Gives the tokens of one value.
+/// The tokenizer for one value.
 #[derive(Debug)]
 pub(super) struct Tokens<'a> {
     text: &'a [u8],
     at: usize,
-    /// Where the last token began.
+    /// Start offset of the last token.
     began: usize,
 }
 
@@ -31,7 +32,7 @@ impl<'a> Tokens<'a> {
         Self { text, at: 0, began: 0 }
     }
 
-    /// The next token of a value that has one.
+    /// Returns the next token. The value must have one left.
     pub(super) fn next(&mut self) -> Result<Token<'a>, String> {
         let first = self.peek();
         self.began = self.at;
@@ -55,14 +56,14 @@ impl<'a> Tokens<'a> {
         })
     }
 
-    /// How the next token begins.
+    /// Returns the first byte of the next token.
     pub(super) fn peek(&mut self) -> u8 {
         let is_between = |byte: &&u8| matches!(byte, b' ' | b'\t' | b'\r' | b'\n' | b',' | b':');
         self.at += self.text[self.at..].iter().take_while(is_between).count();
         self.text[self.at]
     }
 
-    /// Passes over a whole value.
+    /// Skips a whole value.
     pub(super) fn skip(&mut self) -> Result<(), String> {
         let mut open = 0_usize;
         loop {
@@ -77,17 +78,17 @@ impl<'a> Tokens<'a> {
         }
     }
 
-    /// The last token as it was written.
+    /// The source text of the last token.
     pub(super) fn written(&self) -> Cow<'a, str> {
         String::from_utf8_lossy(&self.text[self.began..self.at])
     }
 
-    /// An error about what stands where the last token began.
+    /// Formats an error at the position of the last token.
     pub(super) fn wrong(&self, what: &str) -> String {
         format!("proto: ({}): {what}", self.place())
     }
 
-    /// The last token does not belong there.
+    /// Formats the error for an unexpected last token.
     pub(super) fn unexpected(&self) -> String {
         self.bad(&format!("unexpected token {}", self.written()))
     }
@@ -103,7 +104,7 @@ impl<'a> Tokens<'a> {
         format!("line {}:{}", lines + 1, String::from_utf8_lossy(line).chars().count() + 1)
     }
 
-    /// The text whose first quote was just passed.
+    /// Reads a string. The opening quote has been consumed.
     fn string(&mut self) -> Result<Cow<'a, str>, String> {
         let mut whole = Cow::Borrowed("");
         loop {
@@ -120,7 +121,7 @@ impl<'a> Tokens<'a> {
         }
     }
 
-    /// What an escape stands for, whose backslash was just passed.
+    /// Decodes an escape sequence. The backslash has been consumed.
     fn escaped(&mut self) -> Result<char, String> {
         let letter = self.text[self.at];
         self.at += 1;
@@ -161,7 +162,7 @@ impl<'a> Tokens<'a> {
 }
 
 impl Token<'_> {
-    /// The whole number that it stands for, as a number or a text, if `T` has it. `1.0` and `1e2` are whole, too.
+    /// Parses a number or string token as an integer, if it fits in `T`. `1.0` and `1e2` count as integers.
     pub(super) fn whole<T: TryFrom<i128>>(&self) -> Option<T> {
         let written = match self {
             Token::Number(written) => written,
@@ -172,10 +173,10 @@ impl Token<'_> {
     }
 }
 
-/// The most digits of a number of 64 bits.
+/// Maximum number of decimal digits in a 64-bit integer.
 const DIGITS_MAX: usize = 20;
 
-/// A number as JSON writes it, if it is whole and not much beyond 64 bits.
+/// Parses a JSON number that is an integer of at most `DIGITS_MAX` digits.
 fn whole(written: &str) -> Option<i128> {
     let (is_negative, size) = written.strip_prefix('-').map_or((false, written), |size| (true, size));
     let (digits, exponent) = size.split_once(['e', 'E']).unwrap_or((size, "0"));

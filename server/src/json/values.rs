@@ -1,50 +1,49 @@
-//! Finds the values in JSON text that comes in pieces, one after the other with nothing between them.
+//! Splits chunked JSON input into consecutive top-level values, which need no separator.
 //!
-//! Invariant: a value that is given out is well-formed but for what its texts hold, so who reads it needs to check no commas and brackets. Errors are those of Go's
-//! `encoding/json`, which clients of etcd have met.
+//! Invariant: a returned value is well-formed except for the contents of its strings, so consumers need not check
+//! commas or brackets. Errors match Go's `encoding/json`, which etcd clients are used to.
 
 use bytes::{Buf as _, Bytes};
 
-/// Brackets that may be open at once, as in Go.
+/// Maximum nesting depth, as in Go.
 const DEPTH_MAX: usize = 10_000;
 
-/// Why there is no value.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum Unreadable {
-    /// It is no JSON.
+    /// The input is not valid JSON.
     #[error("{0}")]
     Syntax(String),
-    /// The text is over in the middle of a value.
+    /// The input ended in the middle of a value.
     #[error("unexpected EOF")]
     Ended,
-    /// It is longer than this.
+    /// The value exceeds this many bytes.
     #[error("the JSON of a message has more than {0} bytes")]
     TooLong(usize),
 }
 
-/// Takes text, and gives its values.
+/// Consumes chunks of input and yields complete values.
 #[derive(Debug)]
 pub struct Values {
     scanner: Scanner,
-    /// The value under way, as far as it is there.
+    /// The incomplete value read so far.
     text: Vec<u8>,
     bytes_max: usize,
 }
 
 impl Values {
-    /// Nothing has come yet. A value may have up to `bytes_max` bytes.
+    /// Creates a splitter that accepts values of up to `bytes_max` bytes.
     #[must_use]
     pub const fn new(bytes_max: usize) -> Self {
         Self { scanner: Scanner::new(), text: Vec::new(), bytes_max }
     }
 
-    /// Takes bytes until a value is complete; what follows it stays. `None`: all were taken.
+    /// Consumes input until a value is complete, leaving the rest in `bytes`. Returns `None` if it needs more input.
     ///
     /// # Errors
-    /// This is no JSON, or too much. Nothing can be taken any more.
+    /// The input is not JSON, or the value is too long. The splitter must not be used afterwards.
     pub fn next(&mut self, bytes: &mut Bytes) -> Result<Option<Vec<u8>>, Unreadable> {
         if self.text.is_empty() {
-            // What stands between values is not kept, however much it is.
+            // Whitespace between values is not buffered, so it does not count towards the limit.
             bytes.advance(bytes.iter().take_while(|byte| is_space(**byte)).count());
         }
         let (mut taken, mut step) = (0, Step::On);
@@ -63,10 +62,11 @@ impl Values {
         Ok((step != Step::On).then(|| self.take()))
     }
 
-    /// The text is over: its last value, if only that told its end. `None`: nothing is left.
+    /// Handles the end of input. Returns the last value if only the end of input terminates it, or `None` if nothing is
+    /// buffered.
     ///
     /// # Errors
-    /// It ends in the middle of a value.
+    /// The input ends in the middle of a value.
     pub fn last(&mut self) -> Result<Option<Vec<u8>>, Unreadable> {
         if self.text.is_empty() {
             return Ok(None);
@@ -77,7 +77,7 @@ impl Values {
         }
     }
 
-    /// The bytes of an incomplete value that are kept.
+    /// Number of buffered bytes of the incomplete value.
     #[must_use]
     pub const fn buffered(&self) -> usize {
         self.text.len()
@@ -93,18 +93,17 @@ const fn is_space(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\r' | b'\n')
 }
 
-/// What a byte did.
+/// The effect of one input byte.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Step {
-    /// The value goes on.
     On,
-    /// It ends with this byte.
+    /// The value ends with this byte.
     Last,
-    /// It ended before this byte.
+    /// The value ended before this byte.
     Over,
 }
 
-/// What may come next.
+/// What the scanner expects next.
 #[derive(Clone, Copy, Debug)]
 enum Next {
     Value,
@@ -113,33 +112,33 @@ enum Next {
     Key,
     /// The first key of an object, or its end.
     FirstKey,
-    /// What stands behind a value: a comma, a colon, a bracket.
+    /// After a value: a comma, a colon or a closing bracket.
     Behind,
-    /// Inside a text.
+    /// Inside a string.
     Text,
-    /// Behind a backslash.
+    /// After a backslash.
     Escape,
-    /// So many digits of an escape.
+    /// This many remaining digits of a `\u` escape.
     Hex(u8),
-    /// The rest of `true`, `false` or `null` from this place on.
+    /// The rest of `true`, `false` or `null`, starting at this index.
     Word(&'static str, usize),
-    /// Behind a minus.
+    /// After a minus sign.
     FirstDigit,
-    /// More digits of a whole number, a point or an exponent.
+    /// More integer digits, a decimal point or an exponent.
     Digits,
-    /// The same without more digits, behind a zero.
+    /// After a leading zero: a decimal point or an exponent, but no more digits.
     Zero,
-    /// The first digit behind a point.
+    /// After the decimal point.
     FirstOfFraction,
     Fraction,
-    /// Behind an `e`.
+    /// After an `e`.
     Exponent,
-    /// Behind the sign of an exponent.
+    /// After the sign of an exponent.
     FirstOfExponent,
     DigitsOfExponent,
 }
 
-/// What is open, and what of it is under way.
+/// The current position within an open object or array.
 #[derive(Clone, Copy, Debug)]
 enum Inside {
     Key,
@@ -158,7 +157,7 @@ impl Scanner {
         Self { next: Next::Value, open: Vec::new() }
     }
 
-    /// How many of these bytes are plain text inside a text.
+    /// Inside a string, counts the leading bytes that need no handling. Elsewhere, returns zero.
     fn skip(&self, bytes: &[u8]) -> usize {
         let is_plain = |byte: &&u8| b' ' <= **byte && **byte != b'"' && **byte != b'\\';
         if matches!(self.next, Next::Text) { bytes.iter().take_while(is_plain).count() } else { 0 }
@@ -220,7 +219,7 @@ impl Scanner {
         Ok(next)
     }
 
-    /// A byte behind digits or what belongs to them: a number has no end of its own.
+    /// Scans a byte in or right after a number. A number has no terminator of its own.
     fn number(&mut self, number: Next, byte: u8) -> Result<Step, String> {
         self.next = match (number, byte) {
             (Next::FirstDigit, b'0') => Next::Zero,
@@ -287,7 +286,7 @@ mod tests {
 
     use super::*;
 
-    /// The values of a text that comes in pieces of so many bytes, and how it ends.
+    /// Feeds `text` in chunks of `size` bytes. Returns its values, and the error if there is one.
     fn values(text: &str, size: usize) -> (Vec<String>, Option<String>) {
         let (mut values, mut found) = (Values::new(1_000), Vec::new());
         let mut take = |value: Vec<u8>| found.push(String::from_utf8(value).expect("as it came"));

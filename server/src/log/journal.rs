@@ -1,14 +1,14 @@
-//! systemd's journal as an output: each line is an entry, with the priority of its level.
+//! Logs to the systemd journal. Each line becomes one entry with the priority of its level.
 
 use std::io::{self, Write};
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 
-/// Where journald listens.
+/// journald's native socket.
 pub(super) const SOCKET: &str = "/run/systemd/journal/socket";
 
 pub(super) struct Journal {
-    /// Not connected, so that it outlasts a restart of journald.
+    /// Unconnected, so that it survives a restart of journald.
     socket: UnixDatagram,
     path: PathBuf,
 }
@@ -36,7 +36,7 @@ impl Write for Journal {
     }
 }
 
-/// syslog's number for the level: the first value of a line in JSON, else its second column.
+/// The syslog priority of a line. The level is the first value of a JSON line, or the second column of a console line.
 fn priority(line: &str) -> u8 {
     match if line.starts_with('{') { line.split('"').nth(3) } else { line.split('\t').nth(1) } {
         Some("debug") => 7,

@@ -1,6 +1,6 @@
-//! Where log lines go: to one place or several.
+//! Opens the log outputs.
 //!
-//! Invariant: an output that fails takes no line from the others.
+//! Invariant: a failing output does not keep lines from reaching the others.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
@@ -9,25 +9,22 @@ use std::path::{Path, PathBuf};
 use super::journal::{self, Journal};
 use super::rotate::{RotatedFile, Rotation};
 
-/// Where lines go.
+/// One entry of `--log-outputs`.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Output {
-    /// Standard error.
     Stderr,
-    /// Standard output.
     Stdout,
     /// systemd's journal.
     Journal,
-    /// The end of a file.
+    /// A file, opened for appending.
     File {
-        /// Its path.
         path: PathBuf,
-        /// When a new file is begun, if ever.
+        /// `None` disables rotation.
         rotation: Option<Rotation>,
     },
 }
 
-/// A file that no line can be written to.
+/// A log output could not be opened.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot open the log file {path:?} of --log-outputs: {cause}")]
 pub struct OpenFault {
@@ -36,7 +33,7 @@ pub struct OpenFault {
 }
 
 impl OpenFault {
-    /// What to do about it.
+    /// The suggested remedy.
     #[must_use]
     pub fn hint(&self) -> String {
         let directory = match self.path.parent() {
@@ -58,10 +55,10 @@ impl OpenFault {
     }
 }
 
-/// Opens all of them for appending.
+/// Opens all outputs for appending.
 ///
 /// # Errors
-/// The first file that cannot be opened.
+/// Returns the error of the first output that cannot be opened.
 pub fn open(outputs: &[Output]) -> Result<Box<dyn Write + Send>, OpenFault> {
     let mut opened = Vec::new();
     let mut has_stderr = outputs.contains(&Output::Stderr);
@@ -102,13 +99,13 @@ pub(super) fn append(path: &Path) -> io::Result<File> {
     OpenOptions::new().create(true).append(true).open(path)
 }
 
-/// Outputs that all get every line.
+/// Writes every line to all outputs.
 struct Several(Vec<Box<dyn Write + Send>>);
 
 impl Write for Several {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         for output in &mut self.0 {
-            // There is nobody else to tell.
+            // There is nowhere to report a logging failure.
             let _ = output.write_all(line);
         }
         Ok(line.len())

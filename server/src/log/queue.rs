@@ -1,20 +1,21 @@
-//! A thread between whoever logs and the log's outputs, so that a pipe that nobody reads, or a disk that hangs, does not stop the member.
+//! Writes log lines on a separate thread, so that an unread pipe or a hung disk cannot stall the member.
 //!
-//! Whoever logs waits for the line to be written, so that a crash loses none. Once that takes too long, nobody waits until the outputs have caught up. Lines that find the queue full are refused.
+//! A caller normally waits until its line is written, so that a crash loses no lines. After one wait times out, callers
+//! do not wait again until the outputs have caught up. Lines are rejected while the queue is full.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Write};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// How long a line may hold up its writer: well below an election timeout.
+/// How long a caller waits for its line to be written. Well below an election timeout.
 const LINE_PATIENCE: Duration = Duration::from_millis(250);
-/// How long the last lines may hold up the end of the process.
+/// How long the final flush may delay process exit.
 const FLUSH_PATIENCE: Duration = Duration::from_secs(5);
-/// Bytes of lines that wait. The last line may go beyond it.
+/// Queue capacity. The last accepted line may exceed it.
 const QUEUED_BYTES_MAX: usize = 4 << 20;
 
-/// The way to the thread. Each write is a line.
+/// A handle to the log thread. Each `write` call is one line.
 pub struct LineQueue(Arc<Shared>);
 
 #[derive(Default)]
@@ -26,15 +27,15 @@ struct Shared {
 #[derive(Default)]
 struct State {
     lines: VecDeque<Vec<u8>>,
-    /// Of those, and of the one that is being written.
+    /// Size of the queued lines plus the line being written.
     bytes: usize,
 }
 
 impl LineQueue {
-    /// Starts the thread, which lives as long as the process.
+    /// Starts the thread, which runs until the process exits.
     ///
     /// # Errors
-    /// The system has no room for it.
+    /// The thread cannot be spawned.
     pub fn start(output: Box<dyn Write + Send>) -> io::Result<Self> {
         let shared = Arc::new(Shared::default());
         let writing = Arc::clone(&shared);
@@ -52,7 +53,7 @@ impl Shared {
         loop {
             let waited = self.changed.wait_while(self.lock(), |state| state.lines.is_empty());
             let line = waited.unwrap_or_else(PoisonError::into_inner).lines.pop_front().expect("it was waited for");
-            // There is nobody else to tell.
+            // There is nowhere to report a logging failure.
             let _ = output.write_all(&line).and_then(|()| output.flush());
             self.lock().bytes -= line.len();
             self.changed.notify_all();

@@ -1,8 +1,8 @@
-//! The newest lines of the log, kept in memory for `detcdctl diagnose`.
+//! Keeps the most recent log lines in memory for `detcdctl diagnose`.
 
 use std::collections::VecDeque;
 
-/// Some two thousand lines.
+/// About 2,000 lines.
 const BYTES_MAX: usize = 512 << 10;
 
 #[derive(Default)]

@@ -1,14 +1,14 @@
-//! What happens again and again: the log tells the same thing only once in a while, so that neither a failure that goes on nor a storm of them fills a disk.
+//! Rate-limits repeated log messages, so that neither a persistent failure nor a storm of failures fills the disk.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use detcd_io::clock::Instant;
 
-/// The same thing is not told more often than that.
+/// Minimum interval between two messages with the same key.
 const PAUSE: Duration = Duration::from_secs(30);
 
-/// What was told lately.
+/// Tracks when each key was last logged.
 #[derive(Debug)]
 pub struct Repeats<K> {
     things_max: usize,
@@ -16,13 +16,13 @@ pub struct Repeats<K> {
 }
 
 impl<K: Ord> Repeats<K> {
-    /// Nothing was told yet. In half a minute at most `things_max` different things will be.
+    /// Creates a limiter that allows at most `things_max` distinct keys per 30 seconds.
     #[must_use]
     pub const fn new(things_max: usize) -> Self {
         Self { things_max, told: BTreeMap::new() }
     }
 
-    /// Whether this may be told now. If so, it counts as told.
+    /// Returns whether the key may be logged now, and if so records it as logged.
     pub fn may_tell(&mut self, what: K) -> bool {
         let now = Instant::now();
         let is_recent = |at: &Instant| now < *at + PAUSE;

@@ -1,6 +1,8 @@
-//! A log file that is begun anew once it is full. `detcd.log` then becomes `detcd-2026-12-21T23-18-52.000.log`, as etcd names it.
+//! Size-based log rotation. As in etcd, a full `detcd.log` is renamed to a backup such as
+//! `detcd-2026-12-21T23-18-52.000.log`.
 //!
-//! Invariant: a line is whole in one file, and a full disk or a missing permission never stops the log: what cannot be renamed, compressed or removed stays as it is.
+//! Invariant: a line is never split across files, and a full disk or a missing permission never stops logging. A file
+//! that cannot be renamed, compressed or removed is left as it is.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -16,31 +18,32 @@ use flate2::write::GzEncoder;
 use super::output::append;
 use super::timestamp;
 
-/// When a file is full, and what becomes of it.
+/// Rotation and retention settings.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Rotation {
-    /// Bytes of one file.
+    /// Size at which the file is rotated.
     pub file_bytes_max: u64,
-    /// Days that full ones are kept; 0 for all.
+    /// Days to keep backups. Zero means no limit.
     pub days_max: u64,
-    /// How many full ones are kept; 0 for all.
+    /// Number of backups to keep. Zero means no limit.
     pub files_max: usize,
-    /// Whether they are compressed.
+    /// Whether to gzip backups.
     pub compress: bool,
 }
 
-/// The file that lines go to.
+/// The active log file.
 pub(super) struct RotatedFile {
     path: PathBuf,
     file: File,
     bytes: u64,
     rotation: Rotation,
-    /// Looks after the full ones. One at a time: each does what is left to do.
+    /// The thread that prunes and compresses backups. Only one runs at a time, and each run handles all outstanding
+    /// work.
     cleaner: Option<JoinHandle<()>>,
 }
 
 impl RotatedFile {
-    /// Opens the file, and makes its directory if need be.
+    /// Opens the file, creating its directory if necessary.
     pub(super) fn open(path: &Path, rotation: Rotation) -> io::Result<Self> {
         if let Some(directory) = path.parent() {
             fs::create_dir_all(directory)?;
@@ -52,7 +55,7 @@ impl RotatedFile {
         Ok(rotated)
     }
 
-    /// If a new file cannot be had, the old one goes on, and it is tried again after as many bytes.
+    /// If a new file cannot be created, keeps writing to the old one and retries after another file's worth of bytes.
     fn begin_anew(&mut self) {
         self.bytes = 0;
         let full = full_path(&self.path, SystemTime::now());
@@ -69,7 +72,7 @@ impl RotatedFile {
         if self.cleaner.as_ref().is_none_or(JoinHandle::is_finished) {
             let (path, rotation) = (self.path.clone(), self.rotation);
             let clean = move || {
-                // What is left is left to the next one.
+                // On failure, the next run finishes the work.
                 let _ = clean(&path, rotation, SystemTime::now());
             };
             self.cleaner = std::thread::Builder::new().name("detcd-log".to_owned()).spawn(clean).ok();
@@ -92,12 +95,12 @@ impl Write for RotatedFile {
     }
 }
 
-/// The time in a full file's name: the later, the greater.
+/// The timestamp in a backup's name. Lexicographic order is chronological.
 fn stamp(time: SystemTime) -> String {
     timestamp(time)[..23].replace(':', "-")
 }
 
-/// What a file's name begins and ends with.
+/// The prefix and suffix around the timestamp in a backup's name.
 fn parts(path: &Path) -> (Vec<u8>, Vec<u8>) {
     let end = path.extension().map(|end| [b".", end.as_bytes()].concat()).unwrap_or_default();
     ([path.file_stem().unwrap_or_default().as_bytes(), b"-"].concat(), end)
@@ -108,7 +111,7 @@ fn full_path(path: &Path, now: SystemTime) -> PathBuf {
     path.with_file_name(OsStr::from_bytes(&[begin, stamp(now).into_bytes(), end].concat()))
 }
 
-/// Removes full files that are too old or too many, and compresses the others.
+/// Removes backups beyond the age or count limit, and compresses the rest.
 fn clean(path: &Path, rotation: Rotation, now: SystemTime) -> io::Result<()> {
     let (begin, end) = parts(path);
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
@@ -135,14 +138,14 @@ fn clean(path: &Path, rotation: Rotation, now: SystemTime) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether a text looks like a [`stamp`].
+/// Whether `text` has the format of a [`stamp`].
 fn is_stamp(text: &str) -> bool {
     let is_like = |(one, like): (u8, u8)| if like.is_ascii_digit() { one.is_ascii_digit() } else { one == like };
     let like = "1970-01-01T00-00-00.000";
     text.len() == like.len() && text.bytes().zip(like.bytes()).all(is_like)
 }
 
-/// The file is replaced only once all of it is in the new one.
+/// Gzips a file. The original is removed only after the compressed file is complete.
 fn compress(path: &Path) -> io::Result<()> {
     let name = |end: &str| {
         let mut name = path.as_os_str().to_owned();
@@ -180,7 +183,7 @@ mod tests {
         let mut file = RotatedFile::open(&path, rotation).unwrap();
         for line in ["0123456789012345678901234567890\n", "0123456789\n", "0123\n", "56789\n"] {
             file.write_all(line.as_bytes()).unwrap();
-            // Names differ by milliseconds.
+            // Backup names have millisecond resolution.
             std::thread::sleep(Duration::from_millis(2));
         }
         let names = names(path.parent().unwrap());
@@ -189,7 +192,7 @@ mod tests {
         assert_eq!(texts, ["0123456789012345678901234567890\n", "0123456789\n0123\n", "56789\n"], "{names:?}");
         assert_eq!(names[2], "detcd.log");
         assert!(is_stamp(&names[0]["detcd-".len()..names[0].len() - ".log".len()]), "{names:?}");
-        // A file that was there is gone on with.
+        // An existing file is appended to.
         let again = RotatedFile::open(&path, rotation).unwrap();
         assert_eq!(again.bytes, 6);
     }

@@ -1,4 +1,5 @@
-//! Compaction that nobody asks for: the schedule is the engine's ([`detcd_core::mvcc::auto_compact`]); here are the clock and the proposals.
+//! Automatic compaction. The schedule is in [`detcd_core::mvcc::auto_compact`]; this module supplies the clock and
+//! proposes the compactions.
 
 use std::time::Duration;
 

@@ -1,13 +1,13 @@
-//! `--bootstrap-defrag-threshold-megabytes`: a store with much free space is defragmented once, right after the start.
+//! `--bootstrap-defrag-threshold-megabytes`: defragments the store once after startup if it has enough free space.
 //!
-//! Unlike etcd's members, this one serves meanwhile ([`detcd_io::workers::defragment`]).
+//! Unlike etcd, the member keeps serving meanwhile ([`detcd_io::workers::defragment`]).
 
 use detcd_io::store::backend::Backend;
 
 use crate::auth::Administrator;
 use crate::context::ServerContext;
 
-/// Defragments if it gives back at least so many bytes.
+/// Defragments if that would reclaim at least `free_bytes_min` bytes.
 pub async fn run<B: Backend>(member: ServerContext<B>, free_bytes_min: u64) {
     let size = member.store().size();
     let free_bytes = size.allocated.saturating_sub(size.in_use);

@@ -1,4 +1,4 @@
-//! Upkeep that nobody asks for.
+//! Automatic background maintenance.
 
 pub mod auto_compact;
 pub mod first_defragment;

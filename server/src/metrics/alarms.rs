@@ -1,4 +1,4 @@
-//! Raised alarms. One that was seen at a scrape stays told, as 0, when it is lowered.
+//! The alarm metric. Once a scrape has seen an alarm, its series stays and reports 0 after the alarm is disarmed.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -9,7 +9,7 @@ use detcd_core::ids::MemberId;
 
 use super::families::Families;
 
-/// The alarms that were ever told.
+/// Every alarm that a scrape has reported.
 #[derive(Debug, Default)]
 pub(super) struct Told {
     seen: Mutex<BTreeSet<(MemberId, &'static str)>>,

@@ -1,4 +1,4 @@
-//! Who got in with a password, and what was refused for want of a right.
+//! Metrics for password logins and authorization failures.
 
 use detcd_server::auth::refusals::Refusals;
 

@@ -1,4 +1,4 @@
-//! Members that were found to hold other data than most.
+//! The metric for members whose data differs from the majority's.
 
 use detcd_io::stats::slow::excerpt;
 use detcd_server::corruption::found::Found;
@@ -6,7 +6,7 @@ use detcd_server::corruption::place::Place;
 
 use super::families::Families;
 
-/// Metrics need no user, so they name no keys while authentication is on.
+/// `/metrics` is unauthenticated, so key labels are omitted while authentication is enabled.
 pub(super) fn add(out: &mut Families, found: &Found, is_auth_enabled: bool) {
     let help = "The first revision at which this leader knows a member's data to differ, with the keys that it changed; 0 once they do not. server_id 0 stands for all members.";
     let mut series = out.gauges("etcd_server_corrupt_revision", help);

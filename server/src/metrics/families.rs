@@ -1,31 +1,31 @@
-//! A scrape under construction: values that somebody keeps, put into the shapes of the exposition format.
+//! Builds the metric families of one scrape from values that other components maintain.
 //!
-//! Nothing is registered and nothing is remembered: what is counted elsewhere cannot drift from what is told here.
+//! Nothing is registered or cached, so the reported values cannot drift from their sources.
 
 use detcd_io::stats::{Histogram, Outcomes};
 use prometheus::proto::{self, Bucket, Counter, Gauge, LabelPair, Metric, MetricFamily, MetricType};
 
-/// Nanoseconds in a second, and in a millisecond: the units of histograms.
+/// Histogram units: nanoseconds per second and per millisecond.
 pub(super) const SECONDS: f64 = 1e9;
 pub(super) const MILLISECONDS: f64 = 1e6;
 
-/// Metric families, in the order in which they were added.
+/// Metric families in insertion order.
 #[derive(Default)]
 pub(super) struct Families {
     all: Vec<MetricFamily>,
 }
 
-/// Adds the series of one family.
+/// Adds series to one family.
 pub(super) struct Series<'a> {
     family: &'a mut MetricFamily,
 }
 
-/// Names and values of the labels of one series, names in their order.
+/// The label names and values of one series, in output order.
 pub(super) type Labels<'a> = &'a [(&'a str, &'a str)];
 
 impl Families {
     pub(super) fn into_all(self) -> Vec<MetricFamily> {
-        // A family without a series is not told.
+        // A family without series is omitted.
         self.all.into_iter().filter(|family| !family.get_metric().is_empty()).collect()
     }
 
@@ -107,7 +107,7 @@ impl Series<'_> {
         self.family.mut_metric().push(metric);
     }
 
-    /// The series of what went well and of what did not; one that never happened is not told, as in etcd.
+    /// Adds the success and failure histograms. As in etcd, one without observations is omitted.
     pub(super) fn outcomes(&mut self, labels: Labels<'_>, outcomes: &Outcomes) {
         for (success, histogram) in [("true", &outcomes.done), ("false", &outcomes.failed)] {
             if histogram.read().count > 0 {

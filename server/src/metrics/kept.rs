@@ -1,4 +1,4 @@
-//! What the parts of a member count: disks, store, requests.
+//! Metrics from the counters of the member's components: disk, store, driver and requests.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -14,7 +14,7 @@ fn load(value: &AtomicU64) -> u64 {
     value.load(Ordering::Relaxed)
 }
 
-/// The log and the committer.
+/// WAL and backend commit metrics.
 pub(super) fn add_written(out: &mut Families, DiskStats { log, commits, skips_fsync }: &DiskStats) {
     let (name, help) = ("etcd_disk_wal_fsync_duration_seconds", "Time of one sync of the write-ahead log.");
     out.histogram(name, help, SECONDS, &log.sync);
@@ -38,7 +38,7 @@ pub(super) fn add_written(out: &mut Families, DiskStats { log, commits, skips_fs
     out.histogram(name, help, SECONDS, &commits.snap_sync);
 }
 
-/// The store: what is in it, and what was done to it.
+/// Store contents and operation counts.
 pub(super) fn add_store<B: Backend>(out: &mut Families, member: &ServerContext<B>) {
     let gauges = member.driver().gauges();
     let help = "1 while the disk is full and writes that add data are refused, else 0.";
@@ -82,7 +82,7 @@ pub(super) fn add_store<B: Backend>(out: &mut Families, member: &ServerContext<B
     }
 }
 
-/// What the driver is late with, and what it takes over.
+/// Late heartbeats, slow ReadIndex requests and snapshot installs.
 pub(super) fn add_driver(out: &mut Families, counted: &DriverCounters) {
     let (name, help) = ("etcd_server_heartbeat_send_failures_total", "Heartbeats that this leader sent too late.");
     out.counter(name, help, load(&counted.late_heartbeats));
@@ -92,7 +92,7 @@ pub(super) fn add_driver(out: &mut Families, counted: &DriverCounters) {
     out.gauge(name, help, load(&counted.installing) as f64);
 }
 
-/// Promotions of learners that this member decided on.
+/// Learner promotions that this member decided.
 pub(super) fn add_promotions(out: &mut Families, counts: &ServiceCounters) {
     let (done, refused) = counts.promotions.read();
     out.counter("etcd_server_learner_promote_successes", "Learners that were promoted by this member.", done);
@@ -100,7 +100,7 @@ pub(super) fn add_promotions(out: &mut Families, counts: &ServiceCounters) {
     refused.iter().for_each(|(why, count)| series.count(&[("Reason", why)], *count));
 }
 
-/// Requests, and what they come down to.
+/// Request, apply and maintenance metrics.
 pub(super) fn add_requests<B: Backend>(out: &mut Families, member: &ServerContext<B>) {
     let (stats, counts) = (member.store().stats(), member.counters());
     let help = "Time to apply one request.";

@@ -1,4 +1,4 @@
-//! The metrics of leases, collected from the store's counters when somebody scrapes.
+//! Lease metrics, collected from the store's counters at scrape time.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -15,7 +15,6 @@ const COUNTERS: [(&str, &str); 4] = [
 ];
 const TTL: (&str, &str) = ("etcd_debugging_lease_ttl_total", "Bucketed histogram of lease TTLs.");
 
-/// The collector over one member's store.
 pub(super) struct Leases<B> {
     store: Store<B>,
     descs: Vec<Desc>,

@@ -1,4 +1,4 @@
-//! The memory budget, by consumer.
+//! Memory budget metrics, by consumer.
 
 use detcd_io::memory::{Consumer, MemoryBudget};
 use detcd_io::store::backend::Backend;

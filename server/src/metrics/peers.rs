@@ -1,4 +1,4 @@
-//! What is told of the talk with other members.
+//! Peer traffic metrics.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,12 +8,12 @@ use detcd_core::ids::MemberId;
 use super::families::{Families, SECONDS};
 use crate::peer::counters::{Copies, PeerCounters, PeerTraffic};
 
-/// A count of the talk with one member.
+/// Selects one of a peer's counters.
 type Of = fn(&PeerTraffic) -> &AtomicU64;
-/// The stores on their way to or from it.
+/// Selects a peer's outgoing or incoming snapshot counters.
 type CopiesOf = fn(&PeerTraffic) -> &Copies;
 
-/// Everybody's series. One that never happened is not told, as in etcd.
+/// Adds the series of all peers. As in etcd, a series that was never incremented is omitted.
 pub(super) fn add(out: &mut Families, own: MemberId, counts: &PeerCounters) {
     let talks: Vec<(String, Arc<PeerTraffic>)> =
         counts.all().into_iter().map(|(member, talk)| (member.to_string(), talk)).collect();

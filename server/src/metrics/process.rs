@@ -1,4 +1,4 @@
-//! What the system says of this process, besides what the library's own collector tells.
+//! Process metrics from the OS, in addition to those of the `prometheus` crate's process collector.
 
 use std::fs;
 use std::sync::Arc;
@@ -8,12 +8,12 @@ use nix::sys::resource::{Resource, getrlimit};
 use super::families::Families;
 use crate::transport::connection_limit::Places;
 
-/// Limits, files and connections of the process, and what its network namespace has moved.
+/// Resource limits, open files, delayed connections, and the traffic of the process's network namespace.
 pub(super) fn add(out: &mut Families, places: &[Arc<Places>]) {
     let (limit, _) = getrlimit(Resource::RLIMIT_NOFILE).unwrap_or_default();
     out.gauge("os_fd_limit", "File descriptors that the process may open.", limit as f64);
     if let Ok(open) = fs::read_dir("/proc/self/fd") {
-        // One of them is this look.
+        // Exclude the descriptor used to read the directory.
         out.gauge("os_fd_used", "File descriptors that are open.", open.count().saturating_sub(1) as f64);
     }
     let help = "Connections that had to wait because as many were open as the process can have.";
@@ -30,7 +30,7 @@ pub(super) fn add(out: &mut Families, places: &[Arc<Places>]) {
     }
 }
 
-/// What came in and went out, from the lines of IP's counters: names in one, values in the next.
+/// Parses received and sent bytes from the two `IpExt` lines: the first has the names, the second the values.
 fn octets(netstat: &str) -> Option<(u64, u64)> {
     let mut lines = netstat.lines().filter_map(|line| line.strip_prefix("IpExt:"));
     let (names, values) = (lines.next()?, lines.next()?);

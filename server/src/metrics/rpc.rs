@@ -1,7 +1,8 @@
-//! What is counted of gRPC: requests by method and result, messages and their bytes, and the versions of clients.
+//! gRPC metrics: requests by method and status, messages and their bytes, and client versions.
 //!
-//! A request finds its method once, by its path in a sorted table; from then on counting is adding to atomics. Nothing is allocated for a
-//! count but the request's timeline and the two bodies that are looked into. The number of series is bounded: the methods are a table, and of clients' versions only so many are told apart.
+//! A request looks up its method once, by path, in a sorted table. After that, counting only increments atomics. The
+//! only allocations are the request's timeline and the two body wrappers. Cardinality is bounded: the methods are a
+//! fixed table, and only a limited number of client versions get their own series.
 
 mod body;
 mod slowest;
@@ -24,7 +25,7 @@ use self::slowest::{SlowRequest, Slowest};
 use super::families::{Families, SECONDS};
 use crate::traces::{Sampled, Traced, Tracer};
 
-/// How a method takes and gives messages.
+/// Whether a method streams requests or responses.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Kind {
     Unary,
@@ -42,7 +43,7 @@ impl Kind {
     }
 }
 
-/// All methods, by their paths.
+/// All methods, sorted by path.
 #[rustfmt::skip]
 const METHODS: &[(&str, Kind)] = &[
     ("/etcdserverpb.Auth/AuthDisable", Unary),
@@ -99,7 +100,7 @@ const METHODS: &[(&str, Kind)] = &[
     ("/v3lockpb.Lock/Unlock", Unary),
 ];
 
-/// gRPC's codes by their numbers, as Go names them.
+/// Go's names for the gRPC status codes, indexed by code.
 const CODES: [&str; 17] = [
     "OK",
     "Canceled",
@@ -124,7 +125,7 @@ const CANCELED: usize = 1;
 const UNKNOWN: usize = 2;
 
 const MILLI: u64 = 1_000_000;
-/// The buckets of the handling time, in nanoseconds.
+/// Bucket bounds for the handling time, in nanoseconds.
 const HANDLING: &[u64] = &[
     5 * MILLI,
     10 * MILLI,
@@ -139,7 +140,7 @@ const HANDLING: &[u64] = &[
     10_000 * MILLI,
 ];
 
-/// How many versions of clients are told apart; the last place is for all others.
+/// Number of client version slots. The last slot counts all other versions.
 const VERSIONS_MAX: usize = 32;
 const VERSION_BYTES_MAX: usize = 64;
 const OTHER_VERSIONS: &str = "other";
@@ -153,27 +154,27 @@ struct Method {
     seconds: Option<Histogram>,
 }
 
-/// Requests of clients of one version: single ones, and streams.
+/// Request counts for one client version: unary, then streaming.
 #[derive(Debug, Default)]
 struct Clients {
     version: OnceLock<Box<str>>,
     requests: [AtomicU64; 2],
 }
 
-/// The counters of one server.
+/// The gRPC counters of one server.
 #[derive(Debug)]
 pub(crate) struct Rpcs {
     methods: Box<[Method]>,
     clients: [Clients; VERSIONS_MAX],
     received_bytes: AtomicU64,
     sent_bytes: AtomicU64,
-    /// A single request that takes longer is told in the log.
+    /// A unary request that takes longer is logged.
     slow: Duration,
     pub(crate) slowest: Slowest,
     pub(super) tracer: Option<Arc<Tracer>>,
 }
 
-/// One request that is being answered. If it is dropped before its end, its client is gone.
+/// A request in progress. Dropping it before it ends counts it as cancelled by the client.
 #[derive(Debug)]
 pub(crate) struct Call {
     rpcs: Arc<Rpcs>,
@@ -194,7 +195,8 @@ fn load(counter: &AtomicU64) -> u64 {
 }
 
 impl Rpcs {
-    /// Nothing was counted yet. `extensive`: how long requests take is told for each method. `slow`: a single request that takes longer is told in the log.
+    /// With `extensive`, records a latency histogram per method. A unary request that takes longer than `slow` is
+    /// logged.
     pub(crate) fn new(extensive: bool, slow: Duration) -> Self {
         let method = |_| Method { seconds: extensive.then(|| Histogram::new(HANDLING)), ..Method::default() };
         Self {
@@ -208,7 +210,7 @@ impl Rpcs {
         }
     }
 
-    /// Begins to count a request, if it is one of gRPC to a known method, and what it sends.
+    /// Starts counting a request and its messages. Returns `None` unless it is a gRPC request to a known method.
     pub(crate) fn begin(self: &Arc<Self>, request: &mut Request<Body>) -> Option<Call> {
         let is_grpc = request.version() == Version::HTTP_2
             && request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
@@ -235,7 +237,7 @@ impl Rpcs {
                 Some(Ok(version)) => {
                     Some(version).filter(|text| text.len() <= VERSION_BYTES_MAX && *text != OTHER_VERSIONS)
                 }
-                // Refused as a whole.
+                // The whole request will be rejected.
                 Some(Err(_)) => return,
             };
         let (others, places) = self.clients.split_last().expect("a place for the others");
@@ -246,7 +248,7 @@ impl Rpcs {
         count(&place.requests[usize::from(kind != Unary)], 1);
     }
 
-    /// Tells everything.
+    /// Adds all gRPC metrics to a scrape.
     pub(super) fn add(&self, out: &mut Families) {
         let each = || self.methods.iter().zip(METHODS);
         type Get = fn(&Method) -> &AtomicU64;
@@ -295,7 +297,7 @@ impl Rpcs {
     }
 }
 
-/// Whether a count of a method is told. Of locks and elections, etcd tells only what has happened.
+/// Whether a method's series is exported. etcd exports the Lock and Election series only once they are non-zero.
 fn is_told(((path, _), count): &(&(&'static str, Kind), u64)) -> bool {
     *count > 0 || !path.starts_with("/v3")
 }
@@ -306,7 +308,7 @@ fn labels((path, kind): &(&'static str, Kind)) -> [(&'static str, &'static str);
 }
 
 impl Call {
-    /// The answer begins: what it sends is counted, and how it ends.
+    /// Wraps the response to count its messages and its final status.
     pub(crate) fn answered(mut self, response: Response<Body>) -> Response<Body> {
         if let Some(code) = code(response.headers()) {
             self.end(code);
@@ -319,7 +321,7 @@ impl Call {
         self.has_sent = true;
         count(&self.rpcs.methods[self.method].sent, 1);
         count(&self.rpcs.sent_bytes, bytes);
-        // Its handler is done: whether the client takes all of it changes nothing.
+        // The handler has finished. The status is the same whether or not the client reads the whole response.
         if METHODS[self.method].1 == Unary {
             self.end(OK);
         }
@@ -330,7 +332,7 @@ impl Call {
             return;
         }
         let method = &self.rpcs.methods[self.method];
-        // A single request counts as answered by one message, be it an error.
+        // A unary request always counts one sent message, even if it fails.
         if METHODS[self.method].1 == Unary && !self.has_sent {
             count(&method.sent, 1);
         }
@@ -346,7 +348,7 @@ impl Call {
         if kind != Unary || self.timeline.is_held_back() {
             return;
         }
-        // Locks and elections wait on purpose.
+        // Lock and Election calls block by design.
         if !path.starts_with("/v3") {
             let (ended, timeline) = (self.began + took, self.timeline.clone());
             self.rpcs.slowest.offer(SlowRequest { path, result: CODES[code], took, ended, timeline });
@@ -354,7 +356,7 @@ impl Call {
         if took > self.rpcs.slow {
             let (phases, hint) = self.timeline.explain(self.began + took);
             let remote = self.timeline.client().map(|address| address.to_string());
-            // As etcd's line is called.
+            // The message and field names are etcd's.
             tracing::warn!("time spent" = ?took, remote, "response type" = path, result = CODES[code], phases, hint, "request stats");
         }
     }
@@ -366,7 +368,7 @@ impl Drop for Call {
     }
 }
 
-/// The result that headers or trailers tell.
+/// The gRPC status code in headers or trailers, if present.
 fn code(headers: &HeaderMap) -> Option<usize> {
     let status = header::find(headers, "grpc-status")?;
     let code = status.to_str().ok().and_then(|text| text.parse().ok());

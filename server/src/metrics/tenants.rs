@@ -1,4 +1,4 @@
-//! What each prefix with a quota may have, has, and was refused.
+//! Per-prefix quota metrics: limits, usage and rejections.
 //!
 //! `/metrics` needs no credentials. With authentication on, the `prefix` label is therefore an id that says nothing
 //! about the prefix. A hash would not do, because prefixes are easy to guess.

@@ -1,4 +1,4 @@
-//! TLS: when certificates end, whether new files cannot be used, and handshakes that came to nothing.
+//! TLS metrics: certificate expiry, failed reloads and failed handshakes.
 
 use std::sync::Arc;
 
@@ -6,10 +6,10 @@ use super::families::Families;
 use crate::transport::connection_limit::Places;
 use crate::transport::tls::CertificateEnd;
 
-/// The certificates of each port, and whether newer ones cannot be used.
+/// For each listener: its certificates' expiry times, and whether reloading newer files failed.
 pub(super) type States = Vec<(Arc<Places>, (Vec<CertificateEnd>, bool))>;
 
-/// Looks at all ports.
+/// Reads the TLS state of every listener.
 pub(super) async fn states(places: &[Arc<Places>]) -> States {
     let mut states = Vec::new();
     for places in places {
@@ -18,7 +18,7 @@ pub(super) async fn states(places: &[Arc<Places>]) -> States {
     states
 }
 
-/// Everything of ports that have a certificate, or call others by TLS.
+/// Adds the metrics of listeners that have a certificate or dial peers over TLS.
 pub(super) fn add(out: &mut Families, states: &States) {
     let help = "When a certificate in use ends, in seconds since 1970.";
     let mut series = out.gauges("etcd_network_tls_certificate_expiry_timestamp_seconds", help);

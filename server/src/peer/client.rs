@@ -1,6 +1,6 @@
-//! One connection to another member, for one request at a time.
+//! An HTTP/1.1 connection to a peer, for one request at a time.
 //!
-//! Whatever is not answered in time is an error; a reply is read up to a bound. Dropped, the connection is gone.
+//! Every request has a timeout, and buffered responses have a size limit. Dropping the connection closes it.
 
 use std::error::Error;
 use std::io;
@@ -24,15 +24,13 @@ use super::write_timeout::WriteTimeout;
 use crate::transport::dialer::Dialer;
 use crate::transport::tls::HandshakeFailed;
 
-/// Bytes of a reply that is read whole.
+/// Size limit for a response body that is read into memory.
 pub(super) const REPLY_BYTES_MAX: usize = 1 << 20;
-/// What hyper gathers of a head, and of a body between two reads.
+/// hyper's buffer limit: for the headers, and for body data between two reads.
 pub(super) const BUFFER_BYTES: usize = 128 << 10;
 
-/// What a request says.
 pub(super) type Says = UnsyncBoxBody<Bytes, io::Error>;
 
-/// The connection.
 pub(super) struct Connection {
     sender: SendRequest<Says>,
     host: HeaderValue,
@@ -87,7 +85,7 @@ impl Connection {
         Ok(connection)
     }
 
-    /// The same without a task: nothing goes over it unless the caller polls the future that comes with it.
+    /// Connects without spawning a task. The connection makes progress only while the caller polls the returned future.
     pub(super) async fn open_in_place(
         dialer: &Dialer,
         url: &Url,
@@ -102,7 +100,7 @@ impl Connection {
             .map_err(io::Error::other)?;
         let host = url.host_port().map_or("localhost", |_| url.authority());
         let host = HeaderValue::from_str(host).map_err(io::Error::other)?;
-        // What ends it shows in the request under way.
+        // A connection error surfaces in the request in flight.
         Ok((Self { sender, host, task: None, is_unconfirmed: url.scheme().is_secure() }, async move {
             drop(connection.await)
         }))
@@ -113,7 +111,7 @@ impl Connection {
         !self.sender.is_closed()
     }
 
-    /// Asks, and waits at most `patience` for the head of the reply.
+    /// Sends a request and waits at most `timeout` for the response headers.
     pub(super) async fn ask(
         &mut self,
         mut request: Request<Says>,
@@ -129,7 +127,7 @@ impl Connection {
         timed("answer", patience, asking).await
     }
 
-    /// Asks, and reads the whole reply.
+    /// Sends a request and reads the whole response.
     pub(super) async fn ask_all(
         &mut self,
         request: Request<Says>,
@@ -141,7 +139,7 @@ impl Connection {
     }
 }
 
-/// The rest of a reply.
+/// Reads a response body, within the read timeout and the size limit.
 pub(super) async fn rest(reply: Response<Incoming>) -> io::Result<Bytes> {
     let reading = async {
         let body = Limited::new(reply.into_body(), REPLY_BYTES_MAX).collect().await;
@@ -150,7 +148,7 @@ pub(super) async fn rest(reply: Response<Incoming>) -> io::Result<Bytes> {
     timed("finish its answer", times::read(), reading).await
 }
 
-/// A request that says all of `bytes`.
+/// Wraps `bytes` as a request body.
 pub(super) fn says(bytes: Bytes) -> Says {
     Full::new(bytes).map_err(|never| match never {}).boxed_unsync()
 }

@@ -1,6 +1,7 @@
-//! What is counted of the talk with each other member, for those who watch.
+//! Per-peer traffic counters for metrics.
 //!
-//! Counts outlive connections and memberships: they only ever grow. Only members are told apart; what strangers say is theirs. Nothing here decides anything.
+//! The counters only increase, and outlive connections and membership changes. Only cluster members have counters;
+//! traffic from unknown senders is not recorded. No decision depends on these values.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,49 +10,44 @@ use std::sync::{Arc, Mutex, PoisonError};
 use detcd_core::ids::MemberId;
 use detcd_io::stats::{DISK, Histogram, ROUND_TRIP, STORES, add};
 
-/// Bytes of a sign of life on a stream, as etcd counts it.
+/// Size of a stream heartbeat, as etcd counts it.
 const HEARTBEAT_BYTES: u64 = 2;
 
-/// All of them.
+/// The counters of all peers.
 #[derive(Debug)]
 pub(crate) struct PeerCounters {
     members: Mutex<BTreeMap<MemberId, Arc<PeerTraffic>>>,
-    /// Bytes of signs of life on streams, whoever gave them.
+    /// Bytes of stream heartbeats received from any peer.
     heartbeats: AtomicU64,
-    /// Received stores, from the first byte to the last sync.
+    /// Time to receive a snapshot, from the first byte to the final fsync.
     pub(crate) stored: Histogram,
-    /// The last sync alone.
+    /// Time of the final fsync alone.
     pub(crate) synced: Histogram,
 }
 
-/// The talk with one member.
+/// The counters of one peer.
 #[derive(Debug)]
 pub(crate) struct PeerTraffic {
-    /// Bytes that left.
     pub(crate) sent_bytes: AtomicU64,
-    /// Times that something did not leave.
     pub(crate) sent_failures: AtomicU64,
-    /// Bytes that arrived.
     pub(crate) received_bytes: AtomicU64,
-    /// Times that what arrived was broken.
+    /// Number of malformed frames received.
     pub(crate) received_failures: AtomicU64,
-    /// Times that the member became active, and that it ceased to be.
+    /// How often the peer became active, and inactive.
     activated: AtomicU64,
     deactivated: AtomicU64,
-    /// Answers to probes.
+    /// Round-trip times of probes.
     pub(crate) round_trips: Histogram,
-    /// Stores on their way to the member.
     pub(crate) shipped: Copies,
-    /// Stores on their way from it.
     pub(crate) received: Copies,
 }
 
-/// Stores on their way.
+/// Snapshot transfers in one direction.
 #[derive(Debug)]
 pub(crate) struct Copies {
     begun: AtomicU64,
     failed: AtomicU64,
-    /// Those that came to the end.
+    /// Durations of successful transfers.
     pub(crate) done: Histogram,
 }
 
@@ -63,19 +59,19 @@ impl Default for PeerCounters {
 }
 
 impl PeerCounters {
-    /// The talk with this member, which is one of the cluster.
+    /// The counters of `member`, which must belong to the cluster.
     pub(crate) fn of(&self, member: MemberId) -> Arc<PeerTraffic> {
         let mut members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
         Arc::clone(members.entry(member).or_default())
     }
 
-    /// Everybody with whom there was a talk.
+    /// Every peer that has ever had counters.
     pub(crate) fn all(&self) -> Vec<(MemberId, Arc<PeerTraffic>)> {
         let members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
         members.iter().map(|(member, talk)| (*member, Arc::clone(talk))).collect()
     }
 
-    /// A sign of life arrived.
+    /// Counts a received stream heartbeat.
     pub(crate) fn on_heartbeat(&self) {
         add(&self.heartbeats, HEARTBEAT_BYTES);
     }
@@ -109,31 +105,28 @@ impl Default for Copies {
 }
 
 impl PeerTraffic {
-    /// The first stream of the member is open, or the last one ended.
+    /// Records that the peer's first stream opened, or that its last stream closed.
     pub(crate) fn on_active(&self, is_active: bool) {
         add(if is_active { &self.activated } else { &self.deactivated }, 1);
     }
 
-    /// Whether it is active; `None` if it never was.
+    /// Whether the peer is active, or `None` if it never was.
     pub(crate) fn is_active(&self) -> Option<bool> {
         let ceased = self.deactivations();
         let activated = self.activated.load(Ordering::Relaxed);
         (0 < activated).then_some(ceased < activated)
     }
 
-    /// How often it ceased to be active.
     pub(crate) fn deactivations(&self) -> u64 {
         self.deactivated.load(Ordering::Relaxed)
     }
 }
 
 impl Copies {
-    /// One sets out.
     pub(crate) fn begin(&self) {
         add(&self.begun, 1);
     }
 
-    /// It got lost.
     pub(crate) fn fail(&self) {
         add(&self.failed, 1);
     }
@@ -142,18 +135,15 @@ impl Copies {
         self.failed.load(Ordering::Relaxed)
     }
 
-    /// How many set out.
     pub(crate) fn begun(&self) -> u64 {
         self.begun.load(Ordering::Relaxed)
     }
 
-    /// How many are on their way.
     pub(crate) fn under_way(&self) -> u64 {
         let ended = self.failures() + self.arrived();
         self.begun().saturating_sub(ended)
     }
 
-    /// How many arrived.
     pub(crate) fn arrived(&self) -> u64 {
         self.done.read().count
     }

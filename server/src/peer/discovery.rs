@@ -1,4 +1,4 @@
-//! Before a first start: what members that run already say of the cluster.
+//! Fetches the cluster's membership from running peers before a member's first start.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,12 +17,16 @@ use super::client::{Connection, rest, says};
 use super::times;
 use crate::transport::dialer::Dialer;
 
-/// How long a founder waits for a host that takes no connection; as long as etcd does.
+/// Dial timeout when bootstrapping a new cluster, as in etcd.
 const FOUNDER_DIAL: Duration = Duration::from_secs(1);
 
-/// Asks the other members of the initial cluster, all at once, until one tells of it. A start that founds a cluster asks, too: a member that was lost must not found it again. Those who found it
-/// together with this one answer at once that they know nothing.
-/// One that joins asks on as long as it hears of an earlier member at its own place, which has served: whoever tells of that one may not have heard yet that it was removed and another one added.
+/// Queries the other members of the initial cluster concurrently, and returns the first membership received.
+///
+/// A bootstrapping member also queries, so that a member that lost its data does not bootstrap the cluster again. Peers
+/// that are bootstrapping at the same time respond immediately that they have no membership.
+///
+/// A joining member keeps waiting for other responses while they list an already started member at its own peer URLs.
+/// The responder may not have seen yet that the old member was removed and a new one added.
 pub(crate) async fn others(asked: &StartOptions, dialer: &Dialer) -> Option<RunningCluster> {
     let members = parse_members(&asked.initial_cluster).ok()?;
     let own = members.get(&asked.name).cloned().unwrap_or_default();
@@ -45,7 +49,7 @@ pub(crate) async fn others(asked: &StartOptions, dialer: &Dialer) -> Option<Runn
             Ok((Err(error), url)) if is_joining => {
                 tracing::warn!(url = url.as_str(), %error, "failed to get cluster response");
             }
-            // Nobody runs yet, most likely.
+            // Most likely the peer is not running yet.
             Ok((Err(error), url)) => tracing::debug!(url = url.as_str(), %error, "no member there"),
             Err(error) => tracing::warn!(%error, "a member was not asked"),
         }
@@ -53,7 +57,7 @@ pub(crate) async fn others(asked: &StartOptions, dialer: &Dialer) -> Option<Runn
     first
 }
 
-/// Whether a member at these URLs has told where clients reach it.
+/// Whether a member at these peer URLs has published client URLs, which means that it has started before.
 fn has_served(others: &RunningCluster, own: &[Url]) -> bool {
     let is_at_own = |url: &String| own.iter().any(|own| own.as_str() == url);
     others.members.iter().any(|member| !member.client_urls.is_empty() && member.peer_urls.iter().any(is_at_own))
@@ -70,7 +74,7 @@ async fn ask(dialer: &Dialer, url: &Url, dial: Duration) -> io::Result<RunningCl
         reply.headers().get("X-Etcd-Cluster-ID").and_then(|id| u64::from_str_radix(id.to_str().ok()?, 16).ok());
     let cluster = ClusterId(header.ok_or_else(|| io::Error::other("no cluster id"))?);
     let members = member::decode_list(&rest(reply).await?)?;
-    // Of one that has just joined: it has heard of nobody yet.
+    // A peer that has just joined has not received the membership yet.
     if members.is_empty() {
         return Err(io::Error::other("it knows no members yet"));
     }

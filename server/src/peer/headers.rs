@@ -1,6 +1,7 @@
-//! What members put into the headers of everything they ask each other, and what they make of it.
+//! Builds and validates the headers of requests between peers.
 //!
-//! The order of the checks is etcd's: versions, then the cluster. A version that is none ends the connection without a word.
+//! The checks run in etcd's order: versions first, then the cluster ID. An unparsable version closes the connection
+//! without a response.
 
 use axum::http::HeaderMap;
 use axum::http::header::{HeaderName, HeaderValue};
@@ -16,28 +17,27 @@ pub(super) const FROM: HeaderName = HeaderName::from_static("x-server-from");
 pub(super) const TO: HeaderName = HeaderName::from_static("x-raft-to");
 pub(super) const PEER_URLS: HeaderName = HeaderName::from_static("x-peerurls");
 const CLUSTER_VERSION_MIN: HeaderName = HeaderName::from_static("x-min-cluster-version");
-/// detcd's own: what else than etcd's file its sender takes a store as.
+/// detcd extension: the snapshot formats that the sender accepts besides etcd's database file.
 const SNAPSHOT_FORMAT: HeaderName = HeaderName::from_static("x-detcd-snapshot-format");
 const ROWS: &str = "rows";
 
-/// The oldest version that is talked to.
+/// The oldest supported peer version.
 const VERSION_MIN: &str = "3.0.0";
-/// What a header that is absent means: members of that version had none.
+/// The version implied by a missing header. Members of that version did not send one.
 const VERSION_ABSENT: &str = "2.0.0";
 
-/// Why a member is not talked to.
+/// Why a peer's request is rejected.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum HandshakeError {
-    /// Its headers are nonsense: the connection ends.
+    /// A version header cannot be parsed. The connection is closed.
     Nonsense,
-    /// One of both is too old for the other.
+    /// One of the two members is too old for the other.
     Incompatible,
-    /// It is of another cluster.
     OtherCluster,
 }
 
 impl HandshakeError {
-    /// What it is told, if anything.
+    /// The response body, or `None` if no response is sent.
     pub(super) const fn text(self) -> Option<&'static str> {
         match self {
             Self::Nonsense => None,
@@ -47,7 +47,7 @@ impl HandshakeError {
     }
 }
 
-/// Whether a request is from a member that this one, of `cluster`, talks to.
+/// Checks that a request comes from a compatible member of `cluster`.
 pub(super) fn check(headers: &HeaderMap, cluster: u64) -> Result<(), HandshakeError> {
     let (remote, least) = (version(headers, &SERVER_VERSION)?, version(headers, &CLUSTER_VERSION_MIN)?);
     let ours = |text| parse_version(text).expect("our own version");
@@ -57,12 +57,12 @@ pub(super) fn check(headers: &HeaderMap, cluster: u64) -> Result<(), HandshakeEr
     if text(headers, &CLUSTER) == Some(&format!("{cluster:x}")) { Ok(()) } else { Err(HandshakeError::OtherCluster) }
 }
 
-/// Whether a reply is from a member that can open streams.
+/// Whether a response comes from a version that supports streams.
 pub(super) fn has_streams(headers: &HeaderMap) -> bool {
     version(headers, &SERVER_VERSION).is_ok_and(|(major, minor)| (2, 1) <= (major, minor))
 }
 
-/// Major and minor of the version in a header.
+/// The major and minor version in a header.
 fn version(headers: &HeaderMap, name: &HeaderName) -> Result<(u64, u64), HandshakeError> {
     let text = match headers.get(name) {
         None => VERSION_ABSENT,
@@ -72,7 +72,7 @@ fn version(headers: &HeaderMap, name: &HeaderName) -> Result<(u64, u64), Handsha
     parse_version(text).ok_or(HandshakeError::Nonsense)
 }
 
-/// Major and minor of `x.y.z`, `x.y.z-before` or `x.y.z+build`.
+/// The major and minor version of `x.y.z`, `x.y.z-prerelease` or `x.y.z+build`.
 fn parse_version(text: &str) -> Option<(u64, u64)> {
     let (text, build) = text.split_once('+').unwrap_or((text, ""));
     let (numbers, before) = text.split_once('-').unwrap_or((text, ""));
@@ -81,23 +81,23 @@ fn parse_version(text: &str) -> Option<(u64, u64)> {
     Some((numbers.major, numbers.minor))
 }
 
-/// The text of a header, if it has one.
+/// A header's value, if it is present and valid text.
 pub(super) fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
     headers.get(name)?.to_str().ok()
 }
 
-/// An id as members write it: hexadecimal.
+/// Parses a hexadecimal member ID.
 pub(super) fn parse_id(text: &str) -> Option<MemberId> {
     let is_plain = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     if is_plain { u64::from_str_radix(text, 16).ok().map(MemberId) } else { None }
 }
 
-/// The header value of an id.
+/// Formats a member or cluster ID as a header value.
 pub(super) fn id_value(id: u64) -> HeaderValue {
     HeaderValue::from_str(&format!("{id:x}")).expect("hexadecimal digits")
 }
 
-/// Adds what every request of `member` says of itself.
+/// Adds the headers that identify `member` as the sender.
 pub(super) fn introduce(request: Builder, member: MemberId, cluster: u64, peer_urls: &HeaderValue) -> Builder {
     request
         .header(FROM, id_value(member.0))
@@ -108,7 +108,7 @@ pub(super) fn introduce(request: Builder, member: MemberId, cluster: u64, peer_u
         .header(SNAPSHOT_FORMAT, HeaderValue::from_static(ROWS))
 }
 
-/// What the sender of a request takes a store as.
+/// The snapshot format to use for the sender of a request.
 pub(super) fn snapshot_format(headers: &HeaderMap) -> Format {
     let takes_rows = text(headers, &SNAPSHOT_FORMAT).is_some_and(|all| all.split(',').any(|each| each.trim() == ROWS));
     if takes_rows { Format::Rows } else { Format::Bbolt }

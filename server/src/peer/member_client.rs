@@ -1,4 +1,6 @@
-//! What this member asks of another one's services: its leases if it leads, a promotion, its version, the hash of its keys. One question at a time on a connection; a few connections are kept for the next.
+//! HTTP client for a peer's member API: lease requests to the leader, learner promotion, version and KV hash.
+//!
+//! Each connection carries one request at a time. A few idle connections are pooled.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,37 +26,37 @@ use super::members_api::{CHECKPOINTS, HASHES};
 use super::{headers, times};
 use crate::transport::dialer::Dialer;
 
-/// Connections to one member that wait for a question. More are closed.
+/// Maximum number of idle connections per peer URL.
 const IDLE_MAX: usize = 8;
-/// Members for whom they are kept. More: those of another are closed.
+/// Maximum number of peer URLs in the pool. Beyond it, another URL's connections are closed.
 const MEMBERS_MAX: usize = 64;
 
-/// The way to other members' services. Clones share its connections.
+/// Clones share the connection pool.
 #[derive(Clone)]
 pub(crate) struct HttpMemberClient {
     idle: Arc<Mutex<BTreeMap<String, Vec<Connection>>>>,
     dialer: Dialer,
 }
 
-/// A question that can be asked more than once.
+/// A request that can be sent more than once.
 #[derive(Clone)]
 struct Question {
     path: String,
     says: Words,
-    /// The token of whoever asks, if the other member has to check it.
+    /// The caller's auth token, if the peer has to verify it.
     token: Option<String>,
-    /// How long the answer may take.
+    /// How long to wait for the response.
     patience: Duration,
 }
 
-/// What a question says.
+/// A request's method and body.
 #[derive(Clone)]
 enum Words {
-    /// Nothing: a GET.
+    /// A GET without a body.
     Nothing,
-    /// A protobuf message, in a POST.
+    /// A POST with a protobuf body.
     Protobuf(Bytes),
-    /// JSON, in a GET, for members of this cluster.
+    /// A GET with a JSON body and the cluster ID header.
     Json(Bytes, HeaderValue),
 }
 
@@ -88,7 +90,7 @@ impl HttpMemberClient {
         Self { idle: Arc::default(), dialer }
     }
 
-    /// The first answer that one of the URLs gives.
+    /// Tries the URLs in order, and returns the first response.
     async fn ask(&self, urls: &[String], question: &Question) -> Result<(StatusCode, Bytes), ForwardError> {
         for url in urls.iter().filter_map(|url| Url::parse(url).ok()) {
             match self.ask_one(&url, question).await {
@@ -139,7 +141,7 @@ fn lease_keep_alive(id: LeaseId, status: StatusCode, body: Bytes) -> Result<Opti
             answer.map(|answer| Some(answer.ttl)).ok_or(ForwardError::Again)
         }
         StatusCode::NOT_FOUND => Ok(None),
-        // It does not lead, or lags.
+        // The peer is not the leader, or is lagging.
         _ => Err(ForwardError::Again),
     }
 }
@@ -177,7 +179,7 @@ fn promoted(status: StatusCode, body: &[u8]) -> Result<Vec<membership::Member>, 
 fn versions(status: StatusCode, body: &[u8]) -> Result<Versions, ForwardError> {
     let json: serde_json::Value = serde_json::from_slice(body).map_err(|_| ForwardError::Again)?;
     let server = json.get("etcdserver").and_then(serde_json::Value::as_str).filter(|_| status == StatusCode::OK);
-    // What follows a hyphen or a plus says nothing that is compared.
+    // Prerelease and build suffixes are ignored in comparisons.
     let numbers = server.and_then(|server| server.split(['-', '+']).next());
     let server = numbers.and_then(Version::parse).ok_or(ForwardError::Again)?;
     Ok(Versions { server })
@@ -190,13 +192,13 @@ fn hash(status: StatusCode, body: &[u8]) -> Result<HashTold, ForwardError> {
         return Err(known.map_or(ForwardError::Again, |&(_, cause)| ForwardError::NotHashed(cause)));
     }
     let json: serde_json::Value = serde_json::from_slice(body).map_err(|_| ForwardError::Again)?;
-    // Go leaves out what is zero.
+    // Go omits zero values.
     let number = |at: &str| json.pointer(at).map_or(Some(0), serde_json::Value::as_i64).ok_or(ForwardError::Again);
     let hash = u32::try_from(number("/hash")?).map_err(|_| ForwardError::Again)?;
     Ok(HashTold { hash, compacted: number("/compact_revision")?, current: number("/header/revision")? })
 }
 
-/// Why a member has no hash, in its words and in ours.
+/// Maps a peer's error text to the cause that is reported locally.
 const NOT_HASHED: [(&str, &str); 3] = [
     ("required revision has been compacted", "it has compacted that revision"),
     ("required revision is a future revision", "it has not come that far"),

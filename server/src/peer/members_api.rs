@@ -1,4 +1,5 @@
-//! What other members want to know of this one, or have done by it: who belongs to the cluster, hashes, leases, promotions. Statuses, texts and headers are etcd's.
+//! The member API on the peer port: membership, KV hashes, leases and learner promotion. Status codes, messages and
+//! headers match etcd.
 
 use axum::Router;
 use axum::body::{Body, to_bytes};
@@ -29,10 +30,10 @@ const PROTOBUF: &str = "application/protobuf";
 const LEASE_BYTES_MAX: usize = 64 << 10;
 const HASH_BYTES_MAX: usize = 64 << 10;
 
-/// Where a member says that it clears checkpoints of leases when it renews them. Etcd's do not know the path.
+/// detcd extension: a member that serves this path clears a lease's checkpoint on renewal. etcd does not serve it.
 pub(super) const CHECKPOINTS: &str = "/leases/checkpoints";
 
-/// Where a member tells the hash of its keys.
+/// Serves the hash of the key-value store.
 pub(super) const HASHES: &str = "/members/hashkv";
 
 struct MembersApi<B>(ServerContext<B>);
@@ -43,7 +44,7 @@ impl<B> Clone for MembersApi<B> {
     }
 }
 
-/// Everything that other members ask of a member, but for the transport.
+/// All peer routes except those of the Raft transport.
 pub(crate) fn router<B: Backend>(member: ServerContext<B>) -> Router {
     Router::new()
         .route("/members", any(members::<B>))
@@ -68,7 +69,7 @@ fn says(kind: &'static str, body: impl Into<Body>) -> Response<Body> {
     response
 }
 
-/// Members as Go writes them.
+/// Encodes members as etcd's JSON.
 fn json<'a>(members: impl Iterator<Item = &'a membership::Member>) -> String {
     let members: Vec<String> = members.map(|member| String::from_utf8_lossy(&encode(member)).into_owned()).collect();
     format!("[{}]\n", members.join(","))
@@ -167,7 +168,7 @@ fn is_of_another_cluster<B: Backend>(member: &ServerContext<B>, headers: &Header
     said.is_some_and(|value| *value != headers::id_value(member.identity().cluster))
 }
 
-/// The revision in a request as Go's decoder takes it: zero if it is not there, whatever else is.
+/// Parses the revision as Go's JSON decoder does: a missing field means zero, and other fields are ignored.
 fn asked_revision(bytes: &[u8]) -> Option<i64> {
     match serde_json::from_slice(bytes).ok()? {
         serde_json::Value::Null => Some(0),
@@ -180,7 +181,7 @@ fn asked_revision(bytes: &[u8]) -> Option<i64> {
     }
 }
 
-/// A hash as Go writes the message's struct: numbers, and what is zero left out.
+/// Encodes a hash response as Go encodes the struct: integers as numbers, and zero values omitted.
 fn hash_json(hashed: &pb::HashKvResponse) -> String {
     let revision = hashed.header.as_ref().map_or(0, |header| header.revision);
     let numbers = [
@@ -194,7 +195,7 @@ fn hash_json(hashed: &pb::HashKvResponse) -> String {
     format!("{{\"header\":{{{header}}}{rest}}}")
 }
 
-/// Why a request about a lease gets no answer.
+/// Decodes a lease request, or returns the error response.
 async fn lease_request<T: prost::Message + Default>(request: Request<Body>) -> Result<T, Response<Body>> {
     if request.method() != Method::POST {
         return Err(text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n".to_owned()));
@@ -259,13 +260,12 @@ async fn checkpoints(method: Method) -> Response<Body> {
     refuse_method(&method, &Method::GET).unwrap_or_else(|| empty(StatusCode::NO_CONTENT))
 }
 
-/// Why a body was not read.
 enum Unread {
     TooLong,
     Broken,
 }
 
-/// Reads a short body, in time.
+/// Reads a small body within the read timeout.
 async fn read(body: Body, bytes_max: usize) -> Result<Bytes, Unread> {
     match timeout(times::read(), to_bytes(body, bytes_max)).await {
         Ok(Ok(bytes)) => Ok(bytes),

@@ -1,13 +1,25 @@
-//! Members over HTTP, as etcd's talk to each other: the transport of the binary.
+//! The binary's peer transport, compatible with etcd's `rafthttp`.
 //!
-//! Each member hears another on two streams that it opens itself, and posts what has to be said before the other has opened its own. So what a member says leaves through connections that the other
-//! one made, and a member that nobody hears loses nothing but messages.
+//! A member receives from each peer on two streams that it dials itself. It therefore sends on connections that the
+//! peer opened, and falls back to POST requests until the peer has opened them. If no peer is listening, only messages
+//! are lost.
 //!
-//! Invariants: nobody waits for a slow or dead member but the futures that are its own; everything that a stranger can send is bounded, in bytes and in time; nothing that arrives is believed before
-//! the headers were looked at, in etcd's order.
+//! Invariants:
+//! - A slow or dead peer blocks only the futures that belong to that peer.
+//! - All input from an unknown sender is bounded in size and time.
+//! - No input is trusted before its headers have been validated, in etcd's order.
 //!
-//! Reading order: this file, [`remote`] (one other member), [`stream_writer`] (what is said to it), [`stream_reader`] (what it says), [`streams_task`] (where both run), [`pipeline`], [`routes`] and [`receive`] (what others ask), [`members_api`] and [`member_client`] (what members want to know of each other),
-//! [`serve`] (sockets), [`starting`] and [`discovery`] (before a member runs), [`headers`], [`client`], [`times`], [`probe`] and [`counters`] (for those who watch).
+//! Suggested reading order:
+//! - [`remote`]: the state of one peer
+//! - [`stream_writer`], [`stream_reader`]: outbound and inbound streams
+//! - [`streams_task`]: the task that runs both
+//! - [`pipeline`]: messages and snapshots sent by POST
+//! - [`routes`], [`receive`]: handlers for peers' requests
+//! - [`members_api`], [`member_client`]: server and client of the member API
+//! - [`serve`]: peer connections
+//! - [`starting`], [`discovery`]: the peer port and membership lookup during startup
+//! - [`headers`], [`client`], [`times`]: HTTP helpers and timeouts
+//! - [`probe`], [`counters`]: monitoring
 
 mod client;
 pub(crate) mod counters;
@@ -52,16 +64,16 @@ use remote::Remote;
 pub(crate) use routes::router;
 use streams_task::StreamsTask;
 
-/// The members as etcd's old store would have them, at this moment.
+/// Returns the current membership in the format of etcd's v2 store.
 pub(crate) type Membership = Arc<dyn Fn() -> Bytes + Send + Sync>;
 
-/// What every connection needs.
+/// State shared by all connections.
 pub(crate) struct Shared {
     directory: Directory,
     inbox: Inbox,
     receiver_handle: SnapshotReceiverHandle,
     membership: Membership,
-    /// Where other members find this one, joined by commas.
+    /// This member's advertised peer URLs, comma-separated.
     peer_urls: HeaderValue,
     /// Admits posted messages and snapshot headers.
     bodies: BodyBudget,
@@ -69,7 +81,7 @@ pub(crate) struct Shared {
     dialer: Dialer,
     dialer_for_strangers: Dialer,
     streams: StreamsTask,
-    /// Whether it was said who the others are.
+    /// Whether the peer list has been set at least once.
     is_told: watch::Sender<bool>,
 }
 
@@ -80,7 +92,7 @@ impl fmt::Debug for Shared {
 }
 
 impl Shared {
-    /// A request that says whom it is from.
+    /// Adds this member's identity headers to a request.
     fn introduced(&self, request: Builder) -> Builder {
         headers::introduce(request, self.directory.member(), self.directory.cluster(), &self.peer_urls)
     }
@@ -96,12 +108,13 @@ pub(crate) struct Network {
 #[derive(Debug, Default)]
 struct Others {
     peers: BTreeMap<MemberId, Arc<Remote>>,
-    /// Who is not known yet and asked to be answered, oldest first.
+    /// Senders outside the known membership that may need responses, oldest first.
     strangers: VecDeque<Arc<Remote>>,
 }
 
 impl Network {
-    /// A transport that talks to nobody yet. It delivers to `inbox`, writes snapshots by `receiver_handle`, and tells others that this member is at `peer_urls`.
+    /// Creates a transport without peers. It delivers messages to `inbox`, writes snapshots through `receiver_handle`,
+    /// and advertises `peer_urls`.
     pub(crate) fn new(
         directory: Directory,
         inbox: Inbox,
@@ -130,18 +143,17 @@ impl Network {
         Self { shared: Arc::new(shared), others: Arc::default() }
     }
 
-    /// Waits until it was said who the others are. Who comes before that is sent away as a stranger.
+    /// Waits until the peer list has been set. Before that, every peer would be rejected as unknown.
     pub(crate) async fn is_told(&self) {
-        // The sender is this one's own.
+        // Cannot fail, because `self` owns the sender.
         let _ = self.shared.is_told.subscribe().wait_for(|is_told| *is_told).await;
     }
 
-    /// What is counted.
     pub(crate) fn counts(&self) -> &Arc<PeerCounters> {
         &self.shared.counts
     }
 
-    /// What is counted of the talk with whoever says to be `id`; of nobody known it is forgotten.
+    /// The counters of peer `id`. An unknown ID gets throwaway counters.
     fn talk(&self, id: MemberId) -> Arc<PeerTraffic> {
         if self.peer(id).is_some() { self.shared.counts.of(id) } else { Arc::default() }
     }
@@ -156,7 +168,8 @@ impl Network {
         others.peers.get(&id).or_else(stranger).cloned()
     }
 
-    /// Somebody who is not known here wants answers. A member that is behind meets its leader so.
+    /// Registers an unknown sender so that it can receive responses. This is how a lagging member replies to a leader
+    /// that it does not know yet.
     fn meet(&self, id: MemberId, urls: &str) {
         let status = self.shared.directory.status_of(id);
         if id.0 == 0 || matches!(status, PeerStatus::Own | PeerStatus::Removed) || self.anybody(id).is_some() {
@@ -193,7 +206,7 @@ impl Transport for Network {
             Some(remote) => drop(tokio::spawn(pipeline::send_snapshot(remote, message, copy))),
             None => {
                 let inbox = self.shared.inbox.clone();
-                // Nobody takes it only if the driver is gone.
+                // Delivery fails only if the driver has stopped.
                 tokio::spawn(async move { inbox.deliver(Incoming::SnapshotSent { to, is_received: false }).await });
             }
         }

@@ -1,4 +1,4 @@
-//! What goes to another member by POST: messages while no stream is open, and snapshots.
+//! Sends to a peer by POST: Raft messages while no stream is open, and snapshots.
 
 use std::io;
 use std::pin::Pin;
@@ -23,10 +23,10 @@ use super::client::{Connection, refusal, rest, says};
 use super::remote::Remote;
 use super::{receive, times};
 
-/// Bytes of a snapshot that are read at once: a usual chunk and its last row.
+/// Size of one snapshot read: a typical chunk plus its last row.
 const READ_BYTES: usize = 320 << 10;
 
-/// Posts messages one by one until the member is talked to no more.
+/// Posts queued messages one at a time until the peer is stopped.
 pub(super) async fn work(remote: Arc<Remote>, mut stop: watch::Receiver<bool>) {
     let mut connection = None;
     loop {
@@ -45,7 +45,7 @@ pub(super) async fn work(remote: Arc<Remote>, mut stop: watch::Receiver<bool>) {
             }
         };
         if is_stopping {
-            // What takes longer is lost; nobody wants to know any more.
+            // Messages that are not sent in time are dropped without a report.
             let _ = timeout(times::LAST_FLUSH, flushing).await;
             return;
         }
@@ -76,7 +76,7 @@ async fn post(remote: &Remote, connection: &mut Option<Connection>, message: &Me
     posting.await.inspect(|()| add(&remote.talk.sent_bytes, length)).inspect_err(|error| remote.on_failure(&url, error))
 }
 
-/// Whether an answer says that what was posted was taken.
+/// Checks that the peer accepted a POST. Status 403 means that this member was removed.
 async fn accepted(remote: &Remote, status: StatusCode, text: &[u8]) -> io::Result<()> {
     if status == StatusCode::NO_CONTENT {
         return Ok(());
@@ -88,7 +88,7 @@ async fn accepted(remote: &Remote, status: StatusCode, text: &[u8]) -> io::Resul
     Err(refusal(status, text.trim_end()))
 }
 
-/// Sends a snapshot with its store, and tells the engine how that ended.
+/// Sends a snapshot message with its data, and reports the outcome to the engine.
 pub(super) async fn send_snapshot(remote: Arc<Remote>, message: Message, copy: StoreCopy) {
     let began = Instant::now();
     remote.talk.shipped.begin();
@@ -116,11 +116,11 @@ pub(super) async fn send_snapshot(remote: Arc<Remote>, message: Message, copy: S
         }
     }
     let incoming = Incoming::SnapshotSent { to: remote.id(), is_received: sent.is_ok() };
-    // Nobody takes it only if the driver is gone.
+    // Delivery fails only if the driver has stopped.
     let _ = remote.shared.inbox.deliver(incoming).await;
 }
 
-/// Answers how many bytes the store had.
+/// Returns the number of snapshot bytes sent.
 async fn post_snapshot(remote: &Remote, message: &Message, copy: StoreCopy) -> io::Result<u64> {
     let Some(url) = remote.url() else {
         return Err(io::Error::new(io::ErrorKind::AddrNotAvailable, "no URL of it can be used"));
@@ -135,7 +135,7 @@ async fn post_snapshot(remote: &Remote, message: &Message, copy: StoreCopy) -> i
         let request = remote.shared.introduced(Request::post(receive::path(format)));
         let request = request.header(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
         let request = request.body(Store(body).boxed_unsync()).map_err(io::Error::other)?;
-        // While it is sent, the socket's own patience is what ends it.
+        // While the body is being sent, only the socket's write timeout applies.
         let mut asking = Box::pin(connection.ask(request, FOREVER));
         let reply = tokio::select! {
             reply = &mut asking => reply?,
@@ -146,7 +146,7 @@ async fn post_snapshot(remote: &Remote, message: &Message, copy: StoreCopy) -> i
         };
         let status = reply.status();
         if status == StatusCode::NOT_FOUND {
-            // It is an etcd by now.
+            // The peer has been replaced by etcd, which has no path for rows.
             remote.snapshots.set_format(Format::Bbolt);
         }
         accepted(remote, status, &rest(reply).await.unwrap_or_default()).await
@@ -155,10 +155,10 @@ async fn post_snapshot(remote: &Remote, message: &Message, copy: StoreCopy) -> i
     posted.map(|()| bytes).inspect_err(|error| remote.on_failure(&url, error))
 }
 
-/// Longer than any store takes.
+/// Longer than any snapshot transfer.
 const FOREVER: std::time::Duration = std::time::Duration::from_secs(30 * 24 * 3600);
 
-/// The message, behind its length, with the members as etcd's old store would have them.
+/// Encodes the length-prefixed message, with the membership in the format of etcd's v2 store.
 fn snapshot_head(remote: &Remote, message: &Message) -> Bytes {
     let mut wire = codec::wire(remote.local(), remote.id(), message);
     if let Some(snapshot) = &mut wire.snapshot {
@@ -170,10 +170,11 @@ fn snapshot_head(remote: &Remote, message: &Message) -> Bytes {
     head.freeze()
 }
 
-/// A part of a request's body, or why there is no more.
+/// A chunk of the request body, or the error that ends it.
 type Part = Result<Bytes, io::Error>;
 
-/// Reads the store, no further ahead than the connection takes it. Says when the last byte was taken, and answers how many there were.
+/// Reads the snapshot only as fast as the connection accepts it. Signals `said` after the last chunk, and returns the
+/// number of bytes read.
 async fn feed(head: Bytes, copy: StoreCopy, parts: mpsc::Sender<Part>, said: oneshot::Sender<()>) -> u64 {
     let (mut next, mut offset) = (Ok(head), 0);
     while !next.as_ref().is_ok_and(Bytes::is_empty) {
@@ -188,12 +189,12 @@ async fn feed(head: Bytes, copy: StoreCopy, parts: mpsc::Sender<Part>, said: one
         }
         offset += next.as_ref().map_or(0, |bytes| bytes.len() as u64);
     }
-    // Whoever waits for it may be gone.
+    // The receiver may have been dropped.
     let _ = said.send(());
     offset
 }
 
-/// A body that ends well only if all of the store was read.
+/// A request body that ends cleanly only if the whole snapshot was read.
 struct Store(mpsc::Receiver<Part>);
 
 impl Body for Store {

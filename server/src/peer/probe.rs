@@ -1,4 +1,4 @@
-//! How long another member takes to answer, asked from time to time as etcd's prober does.
+//! Periodically measures the round-trip time to a peer, like etcd's prober.
 
 use std::io;
 use std::sync::Arc;
@@ -14,12 +14,12 @@ use super::client::{Connection, says};
 use super::remote::Remote;
 use super::times;
 
-/// Between two probes, the first of them and those of a member that does not answer apart.
+/// Interval after a successful probe.
 const PAUSE: Duration = Duration::from_secs(30);
-/// Before those.
+/// Delay before the first probe, and after a failed one.
 const PAUSE_AT_FIRST: Duration = Duration::from_secs(5);
 
-/// Probes a member until it is talked to no more.
+/// Probes a peer until it is stopped.
 pub(super) async fn probe(remote: Arc<Remote>, mut stop: watch::Receiver<bool>) {
     let (mut connection, mut pause, mut has_failed) = (None, PAUSE_AT_FIRST, false);
     loop {

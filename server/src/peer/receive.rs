@@ -1,4 +1,7 @@
-//! A snapshot that another member sends: the message first ([`detcd_io::peer::snapshot_head`]), then its store to the end of the body, straight to the disk: into a file, or, if it comes as rows, into a new store.
+//! Receives a snapshot from a peer.
+//!
+//! The body starts with the Raft message ([`detcd_io::peer::snapshot_head`]), and the rest is the snapshot data. The
+//! data goes straight to disk: into a file or, if it arrives as rows, into a new store.
 
 use std::io;
 use std::sync::Arc;
@@ -26,17 +29,17 @@ use super::routes::{cut, empty, no_memory, refuse_method};
 use super::{Network, Shared, times};
 use crate::http::text;
 
-/// Why there is no snapshot, as its sender is told.
+/// Why a snapshot was rejected, as reported to its sender.
 enum Refused {
-    /// Its store is not taken.
+    /// The snapshot message is invalid or not acceptable.
     NotTaken(SnapshotRejection),
-    /// Another one is under way.
+    /// Another snapshot is being received.
     Busy,
     /// Its header does not fit in the memory budget.
     NoMemory,
-    /// It did not come to the disk.
+    /// The data could not be received or written to disk.
     File(String),
-    /// It came, and is not taken over.
+    /// The member refused to install it.
     Member(SnapshotRefused),
 }
 
@@ -71,7 +74,8 @@ impl Refused {
     }
 }
 
-/// Where a store is posted. Rows have a path of their own, so that etcd never takes them for its file.
+/// The path that a snapshot is posted to. Rows use a separate path, so that etcd never mistakes them for a database
+/// file.
 pub(super) const fn path(format: Format) -> &'static str {
     match format {
         Format::Bbolt => "/raft/snapshot",
@@ -125,7 +129,7 @@ async fn receive(network: &Network, mut reader: Reader, format: Format) -> Resul
     Ok(())
 }
 
-/// Gives a store to the member, and waits until that has taken it over.
+/// Passes a snapshot to the driver and waits until it is installed.
 async fn hand_over(network: &Network, from: MemberId, message: Message, store: SentStore) -> Result<(), Refused> {
     let (answer, answered) = oneshot::channel();
     let incoming = peer::Incoming::Snapshot { from, message, store, answer };
@@ -134,7 +138,7 @@ async fn hand_over(network: &Network, from: MemberId, message: Message, store: S
     answered.await.map_err(|_| stopping())?.map_err(Refused::Member)
 }
 
-/// Passes rows on as long as they are wanted. Who takes them sees whether they are whole.
+/// Forwards rows until the receiver stops accepting them. The receiver checks that they are complete.
 async fn pass_on(parts: mpsc::Sender<Bytes>, (mut part, mut reader): (Bytes, Reader), talk: &PeerTraffic) {
     loop {
         add(&talk.received_bytes, part.len() as u64);
@@ -149,7 +153,7 @@ async fn pass_on(parts: mpsc::Sender<Bytes>, (mut part, mut reader): (Bytes, Rea
     }
 }
 
-/// A store on its way; given up, or dropped by a connection that ends, it is lost.
+/// Records a snapshot transfer in the metrics. Dropping it before it is done counts as a failure.
 struct Arriving {
     talk: Arc<PeerTraffic>,
     began: Instant,
@@ -197,13 +201,12 @@ async fn save(
     Ok(saved)
 }
 
-/// A body.
 struct Reader {
     body: Body,
 }
 
 impl Reader {
-    /// The message, and what came with it of the store.
+    /// Reads the Raft message. Also returns any snapshot data that was read with it.
     async fn head(&mut self, charge: &mut BodyCharge<'_>) -> Result<(raftpb::Message, Bytes), Refused> {
         let (mut head, mut received) = (Head::default(), 0);
         loop {
@@ -224,7 +227,7 @@ impl Reader {
         }
     }
 
-    /// What comes next; `None` at the end.
+    /// Returns the next chunk, or `None` at the end of the body.
     async fn more(&mut self) -> io::Result<Option<Bytes>> {
         loop {
             let frame = timeout(times::read(), self.body.frame()).await;

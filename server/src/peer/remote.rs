@@ -1,6 +1,7 @@
-//! One other member: where it is, what waits for it, and the tasks that keep up the connections.
+//! The state of one peer: its URLs, its outgoing queues, and the tasks that maintain its connections.
 //!
-//! A message takes the first way that is open: the stream of appends, the other stream, a post. Of a member that is not known yet, only posts are to be had.
+//! A message takes the first available path: the append stream, the message stream, then a POST. A peer outside the
+//! known membership is reached only by POST.
 
 mod backoff;
 
@@ -26,30 +27,27 @@ use super::stream_writer::{self, StreamBody, StreamWriter};
 use super::{Shared, pipeline, probe, stream_reader};
 use crate::transport::dialer::Dialer;
 
-/// The member.
 #[derive(Debug)]
 pub(super) struct Remote {
     id: MemberId,
     pub(super) shared: Arc<Shared>,
-    /// The way to it.
     pub(super) dialer: Dialer,
     route: Route,
     appends: StreamWriter,
     messages: StreamWriter,
     pub(super) posts: Outbox,
     pub(super) snapshots: Snapshots,
-    /// Something did not reach the member, and the engine does not know yet.
+    /// Signals a lost message that has not been reported to the engine yet.
     has_lost: Notify,
     heard: Mutex<InboundStreams>,
-    /// What is counted.
     pub(super) talk: Arc<PeerTraffic>,
     stop: watch::Sender<bool>,
 }
 
-/// How a member is sent stores.
+/// Snapshot sending state of one peer.
 #[derive(Debug)]
 pub(super) struct Snapshots {
-    /// Held while one is sent.
+    /// Held while a snapshot is being sent.
     pub(super) turn: Semaphore,
     format: Mutex<Format>,
 }
@@ -71,21 +69,21 @@ struct Route {
     backoff: Backoff,
 }
 
-/// Where a member is tried, in turn.
+/// The peer's URLs, tried round-robin.
 #[derive(Debug)]
 struct Urls {
     urls: Vec<Url>,
     picked: usize,
 }
 
-/// Streams of the member that are open, and since when there has been one.
+/// The number of open streams from the peer, and since when at least one has been open.
 #[derive(Clone, Copy, Debug, Default)]
 struct InboundStreams {
     open: usize,
     since: Option<Instant>,
 }
 
-/// An open stream of the member's; dropped, it is closed.
+/// Counts a stream from the peer as open until dropped.
 pub(super) struct InboundStream<'a>(&'a Remote);
 
 impl Drop for InboundStream<'_> {
@@ -100,7 +98,7 @@ impl Drop for InboundStream<'_> {
 }
 
 impl Remote {
-    /// A member that is talked to from now on; a stranger gets posts only.
+    /// Starts the tasks for a peer. An unknown peer gets only the POST pipeline.
     pub(super) fn start(id: MemberId, urls: &[String], shared: &Arc<Shared>, is_stranger: bool) -> Arc<Self> {
         let memory = shared.inbox.memory();
         let remote = Arc::new(Self {
@@ -134,7 +132,7 @@ impl Remote {
         self.id
     }
 
-    /// This member.
+    /// The local member's ID.
     pub(super) fn local(&self) -> MemberId {
         self.shared.directory.member()
     }
@@ -146,17 +144,17 @@ impl Remote {
         }
     }
 
-    /// Ends its connections after a last flush.
+    /// Closes the peer's connections after a final flush.
     pub(super) fn stop(&self) {
         self.stop.send_replace(true);
     }
 
-    /// Tells when it is to end.
+    /// Subscribes to the stop signal.
     pub(super) fn stopping(&self) -> watch::Receiver<bool> {
         self.stop.subscribe()
     }
 
-    /// It is found elsewhere from now on.
+    /// Replaces the peer's URLs.
     pub(super) fn move_to(&self, urls: &[String]) {
         let parsed = parse(urls);
         let mut present = self.route.urls.lock().unwrap_or_else(PoisonError::into_inner);
@@ -166,7 +164,7 @@ impl Remote {
         }
     }
 
-    /// Where to try it now.
+    /// The URL to dial next.
     pub(super) fn url(&self) -> Option<Url> {
         let urls = self.route.urls.lock().unwrap_or_else(PoisonError::into_inner);
         urls.urls.get(urls.picked).cloned()
@@ -187,7 +185,7 @@ impl Remote {
         }
     }
 
-    /// Sends a message the first way that is open.
+    /// Queues a message on the first available path.
     pub(super) fn send(&self, message: Message) {
         let pushed = if self.appends.is_open() && matches!(message, Message::Append { .. }) {
             self.appends.push(message)
@@ -201,7 +199,7 @@ impl Remote {
         }
     }
 
-    /// Takes the connection on which the member wants to hear a stream.
+    /// Attaches a stream that the peer has opened, and returns the response body that carries it.
     pub(super) fn speak(self: &Arc<Self>, kind: Kind) -> StreamBody {
         self.backoff().reset();
         let (opened, spoken) = self.link(kind).open();
@@ -210,14 +208,14 @@ impl Remote {
         spoken
     }
 
-    /// The engine is to learn that something did not reach the member.
+    /// Records a lost message, to be reported to the engine.
     pub(super) fn report_lost(&self) {
         add(&self.talk.sent_failures, 1);
-        // However often: the engine learns of it once.
+        // Several losses coalesce into one report.
         self.has_lost.notify_one();
     }
 
-    /// A stream of the member's is open.
+    /// Registers an open stream from the peer.
     pub(super) fn heard(&self) -> InboundStream<'_> {
         let mut heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
         heard.open += 1;
@@ -233,7 +231,7 @@ impl Remote {
     }
 }
 
-/// Tells the engine of losses, however many, once it has room.
+/// Reports the peer as unreachable after lost messages. Losses coalesce while the engine's inbox is full.
 async fn report(remote: Arc<Remote>, mut stop: watch::Receiver<bool>) {
     loop {
         tokio::select! {

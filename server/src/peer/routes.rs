@@ -1,4 +1,5 @@
-//! What other members ask of the transport: streams, and to take messages. Statuses, texts and headers are etcd's, and so is the order of the checks.
+//! HTTP handlers of the Raft transport: streams and posted messages. Status codes, messages, headers and the order of
+//! the checks match etcd.
 
 use std::io;
 use std::pin::Pin;
@@ -30,7 +31,7 @@ use super::receive::{self, snapshot};
 use super::{Network, headers, times};
 use crate::http::text;
 
-/// Everything below `/raft`.
+/// The routes under `/raft`.
 pub(crate) fn router(network: Network) -> Router {
     Router::new()
         .route("/raft", any(post))
@@ -43,25 +44,25 @@ pub(crate) fn router(network: Network) -> Router {
         .with_state(network)
 }
 
-/// In the extensions of a response: it is not sent, the connection ends.
+/// Response extension that closes the connection instead of sending the response.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Cut;
 
-/// A response that is never sent.
+/// Returns a placeholder response that closes the connection.
 pub(super) fn cut() -> Response<Body> {
     let mut response = Response::new(Body::empty());
     response.extensions_mut().insert(Cut);
     response
 }
 
-/// A response with nothing in it.
+/// A response without a body.
 pub(super) fn empty(status: StatusCode) -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = status;
     response
 }
 
-/// What Go says of a path that ends in a slash only; a link for those who might show it.
+/// Go's redirect to the same path with a trailing slash. For GET, the body has an HTML link.
 async fn redirected(method: Method) -> Response<Body> {
     let mut response = empty(StatusCode::TEMPORARY_REDIRECT);
     response.headers_mut().insert(LOCATION, HeaderValue::from_static("/raft/stream/"));
@@ -72,7 +73,7 @@ async fn redirected(method: Method) -> Response<Body> {
     response
 }
 
-/// Refuses another method than `allowed`, before anything else is looked at.
+/// Returns a 405 response unless the method is `allowed`. This check comes first.
 pub(super) fn refuse_method(method: &Method, allowed: &Method) -> Option<Response<Body>> {
     if method == allowed {
         return None;
@@ -84,7 +85,7 @@ pub(super) fn refuse_method(method: &Method, allowed: &Method) -> Option<Respons
 }
 
 impl Network {
-    /// Refuses who is not talked to.
+    /// Returns the rejection for a request from an incompatible version or another cluster.
     pub(super) fn refuse(&self, headers: &HeaderMap) -> Option<Response<Body>> {
         let why = headers::check(headers, self.shared.directory.cluster()).err()?;
         tracing::warn!(from = headers::text(headers, &headers::FROM), ?why, "rejected a request of a remote peer");
@@ -94,7 +95,8 @@ impl Network {
         })
     }
 
-    /// Remembers who posts something and may want an answer, and what it takes a store as.
+    /// Registers the sender of a POST so that it can receive responses, and records the snapshot format that it
+    /// accepts.
     pub(super) fn meet_sender(&self, headers: &HeaderMap) {
         let id = headers::text(headers, &headers::FROM).and_then(headers::parse_id);
         if let (Some(id), Some(urls)) = (id, headers::text(headers, &headers::PEER_URLS)) {
@@ -105,7 +107,7 @@ impl Network {
         }
     }
 
-    /// Adds which cluster this is.
+    /// Adds the cluster ID header.
     pub(super) fn signed(&self, mut response: Response<Body>) -> Response<Body> {
         response.headers_mut().insert(headers::CLUSTER, headers::id_value(self.shared.directory.cluster()));
         response
@@ -128,7 +130,7 @@ async fn stream(State(network): State<Network>, request: Request<Body>) -> Respo
     network.signed(response)
 }
 
-/// The response that is the stream, or why there is none.
+/// Returns the response that carries the stream, or the rejection.
 fn opened(network: &Network, path: &str, headers: &HeaderMap) -> Response<Body> {
     if let Some(refused) = network.refuse(headers) {
         return refused;
@@ -151,7 +153,7 @@ fn opened(network: &Network, path: &str, headers: &HeaderMap) -> Response<Body> 
     }
     remote.snapshots.set_format(headers::snapshot_format(headers));
     let mut response = Response::new(Body::new(remote.speak(kind)));
-    // Its connection moves there.
+    // Tells the server to move this connection to the streams task.
     response.extensions_mut().insert(network.shared.streams.clone());
     response
 }
@@ -191,7 +193,7 @@ async fn posted(network: &Network, request: Request<Body>) -> Response<Body> {
             tracing::warn!(%from, error = %malformed, "failed to unmarshal Raft message");
             unreadable()
         }
-        // Without its store a snapshot says nothing.
+        // A snapshot message without its data is ignored.
         Ok(Received::Message(Envelope { message: Message::Snapshot { .. }, .. })) => empty(StatusCode::NO_CONTENT),
         Ok(Received::Message(Envelope { message, .. })) => {
             // Many tiny entries take far more memory decoded than encoded.
@@ -213,17 +215,16 @@ pub(super) fn no_memory() -> Response<Body> {
     text(StatusCode::SERVICE_UNAVAILABLE, "too many raft messages are being read\n".to_owned())
 }
 
-/// Who hands on what another member said first.
+/// For a forwarded proposal or ReadIndex request, the member that forwarded it rather than its origin.
 fn passed_on_by(message: &Message, headers: &HeaderMap) -> Option<MemberId> {
     let is_passed_on = matches!(message, Message::Propose { .. } | Message::ReadIndex { .. });
     if is_passed_on { headers::text(headers, &headers::FROM).and_then(headers::parse_id) } else { None }
 }
 
-/// Why a body was not read.
 enum NotRead {
-    /// Too much is being read for others.
+    /// Other requests have used up the memory budget.
     NoRoom,
-    /// It is too long, too slow, or cut off.
+    /// The body is too long, too slow or truncated.
     Broken,
 }
 
@@ -243,17 +244,16 @@ async fn read_all(mut body: Body, charge: &mut BodyCharge<'_>) -> Result<Bytes, 
     Ok(bytes.freeze())
 }
 
-/// A response that says so much and then breaks off, with its connection.
+/// A response that sends `said` and then aborts the connection.
 fn broken(status: StatusCode, said: &'static str) -> Response<Body> {
     let mut response = text(status, String::new());
     *response.body_mut() = Body::new(Broken::Says(Bytes::from_static(said.as_bytes())));
     response
 }
 
-/// Its body.
 enum Broken {
     Says(Bytes),
-    /// Until what was said has left.
+    /// Yields once, so that the data is flushed before the error.
     Leaves,
     Breaks,
 }

@@ -1,4 +1,5 @@
-//! The sockets of other members: HTTP/1 alone, and no patience with those who send a head slowly, do not read, or come in crowds.
+//! Serves peer connections over HTTP/1 only. Slow headers and stalled readers time out, and the number of connections
+//! is limited.
 
 use std::io;
 use std::pin::pin;
@@ -23,7 +24,7 @@ use crate::http::paths::{self, Port};
 use crate::transport::connection_limit::{Listener, Place};
 use crate::transport::sockets::Accepted;
 
-/// Serves a listener until `closed` says so, then lets connections come to their end.
+/// Serves a listener until `closed` resolves, then drains its connections.
 pub(crate) async fn serve<F>(listener: Listener, router: Router, closed: impl Fn() -> F)
 where
     F: Future<Output = ()> + Send + 'static,
@@ -33,7 +34,7 @@ where
     let _ = timeout(times::LAST_FLUSH, async { while connections.join_next().await.is_some() {} }).await;
 }
 
-/// Serves a connection, on this task until it turns out to carry a stream.
+/// Serves a connection on this task, and moves it to the streams task if it turns out to carry a stream.
 async fn one((accepted, _place): (Accepted, Place), router: Router, closed: impl Future<Output = ()> + Send + 'static) {
     let (moves, mut moved) = mpsc::channel(1);
     let mut talking = Box::pin(talk(accepted, (router, moves), closed));
@@ -76,7 +77,7 @@ async fn talk(
     let _ = timeout(times::LAST_FLUSH, connection).await;
 }
 
-/// The answer to a request, or the end of its connection.
+/// Handles one request. An error closes the connection.
 async fn answer(
     mut router: Router,
     request: Request<Incoming>,
@@ -93,7 +94,7 @@ async fn answer(
         return Err(io::ErrorKind::ConnectionAborted.into());
     }
     if let Some(streams) = response.extensions_mut().remove() {
-        // It may have moved for an earlier stream.
+        // The connection may already have moved for an earlier stream.
         let _ = moves.try_send(streams);
     }
     Ok(response)

@@ -1,7 +1,8 @@
-//! What the port for other members answers while this one starts.
+//! Serves the peer port while the member is starting.
 //!
-//! It is served from the moment it is bound. A member that has never run has nothing to tell of its cluster, and says so at once: those who start with it ask everybody, and would wait for each other. Whatever
-//! else is asked waits until the member is up, and with it those who ask for members while one starts again that knows them.
+//! The port is served as soon as it is bound. A member that has never run rejects `/members` immediately, because
+//! members that bootstrap together query each other and would otherwise wait for each other. All other requests wait
+//! until the member is up. So does `/members` on a restart, when the member does know the membership.
 
 use axum::Router;
 use axum::body::Body;
@@ -14,43 +15,43 @@ use super::members_api::HASHES;
 use super::routes::cut;
 use crate::http::text;
 
-/// How far the member has come.
+/// How far startup has progressed.
 #[derive(Clone, Debug, Default)]
 enum Stage {
-    /// It looks at what it has.
+    /// Inspecting the data directory.
     #[default]
     Looking,
-    /// It has never run.
+    /// The member has never run.
     New,
-    /// It compares its data with others', who may do the same at this moment.
+    /// Running the initial corruption check. Peers may be running theirs at the same time, so hash requests are served.
     Comparing(Router),
-    /// It answers by itself.
+    /// All requests are served.
     Up(Router),
 }
 
-/// Tells those who ask how far the member has come. Dropped before it is up, it lets nobody wait any longer.
+/// Publishes the startup stage to waiting requests. Dropping it before the member is up aborts them.
 #[derive(Debug, Default)]
 pub(crate) struct Starting {
     stage: watch::Sender<Stage>,
 }
 
 impl Starting {
-    /// What is served meanwhile, and from then on.
+    /// The router for the peer port, during and after startup.
     pub(crate) fn router(&self) -> Router {
         Router::new().fallback(answer).with_state(self.stage.subscribe())
     }
 
-    /// The member has never run.
+    /// Records that the member has never run.
     pub(crate) fn never_ran(&self) {
         self.stage.send_replace(Stage::New);
     }
 
-    /// The member has its data, and waits for what others have.
+    /// Starts serving hash requests. The member has loaded its data and is waiting for its peers' hashes.
     pub(crate) fn can_be_compared(&self, router: Router) {
         self.stage.send_replace(Stage::Comparing(router));
     }
 
-    /// The member answers by itself from now on.
+    /// Starts serving all requests.
     pub(crate) fn finished(self, router: Router) {
         self.stage.send_replace(Stage::Up(router));
     }
@@ -71,7 +72,7 @@ async fn answer(State(mut stage): State<watch::Receiver<Stage>>, request: Reques
             Ok(response) => response,
             Err(never) => match never {},
         },
-        // No list, so that an etcd that asks goes on with the next member.
+        // An error rather than an empty list, so that an etcd peer tries the next member.
         Ok(_) => text(StatusCode::SERVICE_UNAVAILABLE, "this member starts for the first time\n".to_owned()),
         Err(_) => cut(),
     }

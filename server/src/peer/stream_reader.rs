@@ -1,6 +1,7 @@
-//! What another member says: this member opens both streams, and hears.
+//! Receives Raft messages from a peer on the two streams that this member dials.
 //!
-//! A stream that fails, says nothing for too long or says what no member says ends, and is opened again after a while, for ever.
+//! A stream that fails, stays silent for too long or carries malformed data is closed and redialed after a delay,
+//! indefinitely.
 
 use std::io;
 use std::sync::Arc;
@@ -22,10 +23,10 @@ use super::remote::Remote;
 use super::{headers, times};
 use crate::process::one_worker::on_one_worker;
 
-/// Different failures of a stream that the log tells in a while.
+/// Maximum number of distinct errors logged per stream and rate-limit interval.
 const FAILURES_MAX: usize = 8;
 
-/// Hears a stream until the member is talked to no more.
+/// Dials and reads one stream, reconnecting until the peer is stopped.
 pub(super) async fn hear(remote: Arc<Remote>, kind: Kind, mut stop: watch::Receiver<bool>) {
     let mut told = Repeats::new(FAILURES_MAX);
     loop {
@@ -62,7 +63,7 @@ async fn hear_once(remote: &Remote, kind: Kind) -> io::Result<()> {
         tracing::info!("remote-peer-id" = %remote.id(), stream = kind.path(), "established TCP streaming connection with remote peer");
         listen(remote, kind, body).await
     };
-    // In one task, since each wakes the other for every message. What ends the connection shows in its body.
+    // Both run on one task, because each wakes the other for every message. A connection error surfaces in the body.
     let carrying = async {
         carrier.await;
         std::future::pending().await
@@ -77,7 +78,7 @@ async fn hear_once(remote: &Remote, kind: Kind) -> io::Result<()> {
     on_one_worker(both, None).await
 }
 
-/// Asks for a stream.
+/// Requests a stream from the peer.
 async fn open(remote: &Remote, kind: Kind, connection: &mut Connection) -> io::Result<Body> {
     let shared = &remote.shared;
     let request = shared.introduced(Request::get(format!("{}{:x}", kind.path(), remote.local().0)));
@@ -89,7 +90,7 @@ async fn open(remote: &Remote, kind: Kind, connection: &mut Connection) -> io::R
     match reply.status() {
         StatusCode::OK => Ok(reply.into_body()),
         StatusCode::GONE => {
-            // Nobody takes it only if the driver is gone.
+            // Delivery fails only if the driver has stopped.
             let _ = shared.inbox.deliver(Incoming::Removed { by: remote.id() }).await;
             Err(io::Error::new(io::ErrorKind::PermissionDenied, "it says that this member was removed"))
         }

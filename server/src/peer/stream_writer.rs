@@ -1,7 +1,8 @@
-//! What this member says to another on one stream, which the other has opened.
+//! Sends Raft messages to a peer on a stream that the peer has opened.
 //!
-//! There is one connection at a time: a new one replaces the old. While there is none, nothing is gathered. Everything that waits goes out together, in parts of a bounded size; if the other side does not
-//! take them, the connection ends, and what it had taken is reported as lost.
+//! There is one connection at a time, and a new one replaces the old. Nothing is queued while there is none. Queued
+//! messages are sent as a batch, in chunks of bounded size. If the peer does not read them, the connection is closed
+//! and the batch is reported as lost.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -26,7 +27,7 @@ use super::counters::PeerTraffic;
 use super::remote::Remote;
 use super::times;
 
-/// Bytes of messages that are handed to the connection at once, unless a single message is larger.
+/// Bytes passed to the connection at once, unless a single message is larger.
 const PART_BYTES: usize = 128 << 10;
 
 /// The writing side of a stream, connected or not.
@@ -34,14 +35,14 @@ const PART_BYTES: usize = 128 << 10;
 pub(super) struct StreamWriter {
     kind: Kind,
     outbox: Outbox,
-    /// The number of the present connection; zero for none.
+    /// The ID of the current connection, or zero if there is none.
     present: AtomicU64,
-    /// Dropped, the connection before it ends.
+    /// Dropping this sender ends the connection that it belongs to.
     replaced: Mutex<Option<oneshot::Sender<()>>>,
     connections: AtomicU64,
 }
 
-/// One connection's end in a [`StreamWriter`].
+/// One connection attached to a [`StreamWriter`].
 #[derive(Debug)]
 pub(super) struct Opened {
     number: u64,
@@ -83,18 +84,18 @@ impl StreamWriter {
         self.present.load(Ordering::Acquire) != 0
     }
 
-    /// How many connections there were.
+    /// The number of connections attached so far.
     #[cfg(test)]
     pub(super) fn connections(&self) -> u64 {
         self.connections.load(Ordering::Relaxed)
     }
 
-    /// Gathers a message for the connection.
+    /// Queues a message.
     pub(super) fn push(&self, message: Message) -> Result<(), Full> {
         self.outbox.push(message)
     }
 
-    /// Takes a new connection, which replaces the present one.
+    /// Attaches a new connection, replacing the current one.
     pub(super) fn open(&self) -> (Opened, StreamBody) {
         let (tell, replaced) = oneshot::channel();
         let (sink, spoken) = mpsc::channel(1);
@@ -105,7 +106,7 @@ impl StreamWriter {
         (Opened { number, replaced, sink }, StreamBody(spoken))
     }
 
-    /// The connection ended, if it is the present one. What nobody will send any more is returned.
+    /// Detaches the connection if it is still the current one, and returns the messages that will not be sent.
     fn close(&self, number: u64) -> VecDeque<Message> {
         let present = self.replaced.lock().unwrap_or_else(PoisonError::into_inner);
         if self.present.load(Ordering::Acquire) != number {
@@ -117,14 +118,14 @@ impl StreamWriter {
     }
 }
 
-/// Why a connection is written to no more.
+/// Why writing to a connection stopped.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum End {
-    /// The other side closed it, or does not read.
+    /// The peer closed the connection or stopped reading.
     Lost,
-    /// There is a newer one.
+    /// A newer connection replaced it.
     Replaced,
-    /// The member is talked to no more.
+    /// The peer was stopped.
     Stopped,
 }
 
@@ -152,7 +153,7 @@ pub(super) async fn write(remote: Arc<Remote>, kind: Kind, opened: Opened, mut s
             Ok(true) if is_last => break End::Stopped,
             Ok(true) => {}
             Ok(false) | Err(_) => {
-                // What was taken is gone, or on a connection of which nobody knows.
+                // The batch was either dropped or written to a connection in an unknown state.
                 remote.report_lost();
                 break End::Lost;
             }
@@ -164,7 +165,7 @@ pub(super) async fn write(remote: Arc<Remote>, kind: Kind, opened: Opened, mut s
     tracing::info!("remote-peer-id" = %remote.id(), stream = kind.path(), ?end, "lost TCP streaming connection with remote peer");
 }
 
-/// When signs of life are due: on all streams at the same moments, so that one wake serves them all.
+/// The stream heartbeat timer. All streams tick at the same instants, so that one wakeup serves them all.
 fn heartbeats() -> Interval {
     static FIRST: LazyLock<Instant> = LazyLock::new(Instant::now);
     let gone = u32::try_from(FIRST.elapsed().as_nanos() / times::HEARTBEAT.as_nanos()).unwrap_or(0);
@@ -173,7 +174,7 @@ fn heartbeats() -> Interval {
     ticks
 }
 
-/// Hands what there is to the connection. Answers whether it was taken.
+/// Passes the buffer to the connection, and returns whether it was accepted.
 async fn part(out: &mut BytesMut, sink: &mpsc::Sender<Bytes>, talk: &PeerTraffic) -> bool {
     let bytes = out.split().freeze();
     let length = bytes.len() as u64;
@@ -187,7 +188,7 @@ async fn part(out: &mut BytesMut, sink: &mpsc::Sender<Bytes>, talk: &PeerTraffic
     is_taken
 }
 
-/// Hands everything to the connection, in parts. Answers whether it was taken.
+/// Encodes the messages and passes them to the connection in chunks. Returns whether all were accepted.
 async fn say(
     messages: VecDeque<Message>,
     encoder: &mut Encoder,
@@ -199,7 +200,8 @@ async fn say(
             if !part(out, sink, talk).await {
                 return false;
             }
-            // A member that catches up is sent megabytes at once. The driver and the other streams must not wait for all of them.
+            // A follower that is catching up gets megabytes at once. Yield, so that the driver and the other streams
+            // need not wait for all of it.
             turn::end().await;
         }
         encoder.put(&message, out);

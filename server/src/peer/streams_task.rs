@@ -1,6 +1,7 @@
-//! The one task on which all streams with other members run.
+//! The single task that runs all peer streams.
 //!
-//! A leader tells all its followers the same at once, and they answer at once. Were each stream a task, tokio would wake a second worker every time, which costs more than what is said.
+//! A leader sends the same message to all followers at once, and they respond at once. With a task per stream, tokio
+//! would wake a second worker every time, which costs more than handling the messages.
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -12,7 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::process::one_worker::on_one_worker;
 
-/// The way to the task, which ends with the last clone and the last part.
+/// A handle to the task. The task exits once all handles are dropped and all its futures have finished.
 #[derive(Clone, Debug)]
 pub(super) struct StreamsTask(mpsc::Sender<BoxFuture<'static, ()>>);
 
@@ -34,7 +35,7 @@ impl StreamsTask {
         Self(sender)
     }
 
-    /// Runs `part` there, to its end or until this is dropped.
+    /// Runs `future` on the task until it completes or the returned future is dropped.
     pub(super) async fn run(self, part: impl Future<Output = ()> + Send + 'static) {
         let (mut running, ended) = oneshot::channel::<()>();
         let part = async move {
@@ -44,12 +45,12 @@ impl StreamsTask {
                 () = part => {}
             }
         };
-        // The task is gone only with the runtime.
+        // Fails only when the runtime is shutting down.
         let _ = self.0.send(Box::pin(part)).await;
         let _ = ended.await;
     }
 
-    /// Runs `part` there, to its end.
+    /// Runs `future` to completion on the task.
     pub(super) fn spawn(&self, part: impl Future<Output = ()> + Send + 'static) {
         tokio::spawn(self.clone().run(part));
     }

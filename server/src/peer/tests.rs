@@ -1,4 +1,4 @@
-//! Members over real sockets: they hear each other on both streams, find each other again, answer strangers, send stores, and lose nothing to those who wish them ill.
+//! Transport tests over real sockets: streams, reconnects, unknown peers, snapshots and misbehaving clients.
 
 mod stores;
 
@@ -24,7 +24,7 @@ use crate::transport::dialer::Dialer;
 const CLUSTER: u64 = 0x1000;
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// A member that only talks.
+/// A member that consists of the transport only.
 struct Talker {
     id: MemberId,
     address: String,
@@ -71,7 +71,7 @@ impl Talker {
         self.network.set_peers(&peers);
     }
 
-    /// Waits until the other hears both streams of this one.
+    /// Waits until `other` has opened both streams from this member.
     async fn is_heard_by(&self, other: &Self) {
         let heard = async {
             let remote = self.network.peer(other.id).unwrap();
@@ -182,7 +182,7 @@ async fn they_find_each_other_again_and_what_was_lost_is_reported() {
     b.knows(&[&a]);
     a.is_heard_by(&b).await;
     b.is_heard_by(&a).await;
-    // The streams that a speaks on end on a's own listener; then b is gone as a server, too.
+    // The streams that `a` sends on end with its own listener. Stopping `b`'s listener makes POSTs fail too.
     a.server.abort();
     b.server.abort();
     let lost = async {
@@ -216,11 +216,11 @@ async fn a_stranger_posts_and_is_answered_by_post() {
     b.network.send(a.id, granted(5));
     assert_eq!(a.next_message().await, (b.id, granted(5)));
     assert!(b.network.peer(a.id).is_none());
-    // Once it is known, it is a stranger no more.
+    // Once it joins the membership, it is no longer an unknown peer.
     b.knows(&[&a]);
     assert!(b.network.others.read().unwrap().strangers.is_empty());
     a.is_heard_by(&b).await;
-    // A read that is passed on keeps its first sender, and names who passed it on.
+    // A forwarded ReadIndex request keeps its origin, and is attributed to the forwarding member.
     let read = Message::ReadIndex { origin: MemberId(3), token: Bytes::from_static(b"8 bytes.") };
     a.network.send(b.id, read.clone());
     assert_eq!(b.next_message().await, (a.id, read));
@@ -238,7 +238,7 @@ async fn who_is_dropped_hears_what_was_said_before_and_nothing_after() {
     for term in 1..=100 {
         assert_eq!(b.next_message().await, (a.id, granted(term)));
     }
-    // It is told that it was removed, and by whom.
+    // The peer learns that it was removed, and from which member.
     a.directory.set([a.id], [b.id]);
     loop {
         match b.next().await {
@@ -257,7 +257,7 @@ async fn a_slow_member_costs_the_others_nothing() {
     c.knows(&[&a]);
     a.is_heard_by(&b).await;
     a.is_heard_by(&c).await;
-    // Nobody takes what arrives at b: first its own queue fills, then the sockets, then a's queue.
+    // `b` never reads its inbox, so its queue fills first, then the sockets, then `a`'s queue.
     let mut a = a;
     let reported = async {
         loop {
@@ -275,14 +275,14 @@ async fn a_slow_member_costs_the_others_nothing() {
     a.network.send(c.id, granted(1));
     let told = timeout(Duration::from_secs(2), c.next_message()).await.expect("at once");
     assert_eq!(told, (a.id, granted(1)));
-    // What did arrive is sound.
+    // The messages that did arrive are intact.
     assert!(matches!(b.next_message().await, (_, Message::Append { .. })));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_finds_no_room_is_reported_at_once() {
     let mut a = Talker::new(1).await;
-    // Connections are made, and nobody answers.
+    // The listener accepts connections but never responds.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let urls = vec![format!("http://{}", silent.local_addr().unwrap())];
     a.network.set_peers(&[Peer { id: MemberId(2), urls }]);
@@ -301,12 +301,12 @@ fn snapshot(index: u64) -> Message {
     }
 }
 
-/// What a server answers to raw bytes, to the end of the connection.
+/// Sends raw bytes, and returns everything received until the connection closes.
 async fn answer_to(talker: &Talker, request: &[u8]) -> String {
     let mut socket = TcpStream::connect(&talker.address).await.unwrap();
     let mut answer = Vec::new();
     let talking = async {
-        // It may be refused before it was read.
+        // The server may reject the request before reading all of it.
         let _ = socket.write_all(request).await;
         let _ = socket.read_to_end(&mut answer).await;
     };
@@ -322,11 +322,11 @@ fn request(line: &str, headers: &str, body: &[u8]) -> Vec<u8> {
     [format!("{line} HTTP/1.1\r\n{headers}{length}\r\n").as_bytes(), body].concat()
 }
 
-/// Status and text.
+/// Extracts the status code and body from a raw response.
 fn verdict(answer: &str) -> (u16, String) {
     let status = answer.split(' ').nth(1).and_then(|text| text.parse().ok()).unwrap_or(0);
     let text = answer.split("\r\n\r\n").nth(1).unwrap_or_default();
-    // Of a chunked body, the first chunk.
+    // For a chunked body, only the first chunk.
     let text = if answer.to_lowercase().contains("transfer-encoding: chunked") {
         text.split("\r\n").nth(1).unwrap_or_default()
     } else {
@@ -374,7 +374,7 @@ async fn requests_are_refused_in_etcds_order_and_words() {
         let is_stream = line.starts_with("GET /raft/stream/");
         assert_eq!(answer.contains("X-Server-Version: 3.7.5\r\n"), is_stream, "{line}: {answer}");
     }
-    // A version that is none: not a word.
+    // An unparsable version closes the connection without a response.
     assert_eq!(answer_to(&a, &request("POST /raft", &with("3.7.5", "3.7"), b"")).await, "");
     let probe = answer_to(&a, &request("DELETE /raft/probing", "Host: h\r\nConnection: close\r\n", b"")).await;
     assert!(verdict(&probe).1.starts_with("{\"OK\":true,\"Now\":\"20"), "{probe}");
@@ -401,7 +401,7 @@ async fn posted_messages_get_etcds_answers() {
     assert_eq!(verdict(&answer_to(&a, &request("POST /raft", INTRODUCTION, b"\xff")).await), unreadable);
     let termless = post(2, 1, &granted(0));
     assert_eq!(verdict(&answer_to(&a, &termless).await), unreadable);
-    // Local kinds, and a snapshot without its store, are taken and go nowhere.
+    // Local message types, and a snapshot message without data, are accepted and dropped.
     for ignored in [request("POST /raft", INTRODUCTION, &[8, 1, 0x10, 1, 0x18, 2]), post(2, 1, &snapshot(3))] {
         assert_eq!(verdict(&answer_to(&a, &ignored).await), (204, String::new()));
     }
@@ -434,15 +434,15 @@ async fn stores_that_are_cut_off_or_not_meant_for_here_leave_nothing() {
     let elsewhere = verdict(&answer_to(&a, &post(&elsewhere)).await);
     let mismatch = "failed to process raft message (cannot process message to mismatch member)";
     assert_eq!(elsewhere, (500, mismatch.to_owned()));
-    // Cut off in the middle of the store.
+    // Truncated in the middle of the snapshot data.
     let mut socket = TcpStream::connect(&a.address).await.unwrap();
     let cut = post(&whole);
     socket.write_all(&cut[..cut.len() - 1]).await.unwrap();
     drop(socket);
-    // One that is refused; while it waits, there is no place for another.
+    // A snapshot that the member will refuse. While it is pending, no other is accepted.
     let mut socket = TcpStream::connect(&a.address).await.unwrap();
     let incoming = loop {
-        // The file of the one before is given up a moment after its connection.
+        // The previous snapshot's file is released shortly after its connection closes.
         socket.write_all(&post(&whole)).await.unwrap();
         let mut head = [0; 12];
         tokio::select! {
@@ -460,7 +460,7 @@ async fn stores_that_are_cut_off_or_not_meant_for_here_leave_nothing() {
     socket.read_to_end(&mut text).await.unwrap();
     let removed = "failed to process raft message (cannot process message from removed member)";
     assert_eq!(verdict(&String::from_utf8(text).unwrap()), (500, removed.to_owned()));
-    // Nothing but the file that was handed over, which is its receiver's.
+    // Only the file passed to the member remains, and the member now owns it.
     let left: Vec<_> = std::fs::read_dir(a.snap.path()).unwrap().map(|entry| entry.unwrap().path()).collect();
     assert_eq!(left, [path]);
 }
@@ -471,7 +471,7 @@ async fn the_hostile_lose_their_connections_and_nobody_else_does() {
     a.knows(&[&b]);
     b.knows(&[&a]);
     a.is_heard_by(&b).await;
-    // A head without end, a length that is a lie, a body that stops.
+    // Endless headers, then a false content length with a body that stalls.
     let endless =
         [b"GET /raft/stream/msgapp/2 HTTP/1.1\r\n".as_slice(), &b"X-A: bbbbbbbbbbbbbb\r\n".repeat(20_000)].concat();
     assert_eq!(verdict(&answer_to(&a, &endless).await).0, 431);
@@ -480,11 +480,11 @@ async fn the_hostile_lose_their_connections_and_nobody_else_does() {
     assert_eq!(verdict(&answer_to(&a, lie.as_bytes()).await), (400, "error reading raft message".to_owned()));
     assert!(began.elapsed() < times::read() * 2);
     assert_eq!(a.network.shared.inbox.memory().used(detcd_io::memory::Consumer::Peers), 0);
-    // More than a message may be.
+    // A body above the message size limit.
     let long = request("POST /raft", INTRODUCTION, &vec![0; limits::FRAME_BYTES_MAX + 1]);
     let refused = verdict(&answer_to(&a, &long).await);
     assert!(refused.0 == 400 || refused.0 == 0, "{refused:?}");
-    // Slow heads.
+    // Slow headers.
     let mut slow = TcpStream::connect(&a.address).await.unwrap();
     slow.write_all(b"GET /raft/str").await.unwrap();
     let mut rest = Vec::new();
@@ -516,7 +516,7 @@ async fn a_stream_that_lies_is_opened_anew() {
     let mut open = Vec::new();
     let mut asked = 0;
     for answer in &answers {
-        // Both streams are asked for again and again; only one of them is given something.
+        // Both streams are redialed repeatedly. Only the message stream gets a response.
         loop {
             let (mut socket, _) = timeout(PATIENCE, listener.accept()).await.expect("it tries again").unwrap();
             let mut buffer = BytesMut::new();

@@ -1,4 +1,5 @@
-//! A socket on which a write that does not go on for a while is an error: who does not read loses the connection, and holds nothing else up.
+//! A socket wrapper that fails a write which makes no progress. A peer that stops reading loses its connection and
+//! blocks nothing else.
 
 use std::io;
 use std::pin::Pin;
@@ -10,22 +11,21 @@ use tokio::time::{Instant, Sleep};
 
 use crate::transport::sockets::Connection;
 
-/// The socket.
 pub(super) struct WriteTimeout {
     socket: Connection,
     patience: Duration,
-    /// When patience with the write under way ends.
+    /// The deadline of the pending write.
     due: Pin<Box<Sleep>>,
     is_waiting: bool,
 }
 
 impl WriteTimeout {
-    /// A socket whose writes may rest for `patience`.
+    /// Wraps a socket whose writes may stall for at most `timeout`.
     pub(super) fn new(socket: Connection, patience: Duration) -> Self {
         Self { socket, patience, due: Box::pin(tokio::time::sleep(patience)), is_waiting: false }
     }
 
-    /// What a write came to, or that there was no room for it for too long.
+    /// Returns the result of a write, or a timeout error if it has been pending for too long.
     fn watch<T>(&mut self, context: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if written.is_ready() {
             self.is_waiting = false;
@@ -67,7 +67,7 @@ impl AsyncWrite for WriteTimeout {
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match Pin::new(&mut self.socket).poll_flush(context) {
-            // Only a write that goes on ends the wait of one that does not.
+            // A successful flush does not reset the deadline. Only a write that makes progress does.
             Poll::Ready(flushed) => Poll::Ready(flushed),
             Poll::Pending => self.watch(context, Poll::Pending),
         }
@@ -114,7 +114,7 @@ mod tests {
         let began = Instant::now();
         paced.write_all(&vec![0; 24 << 20]).await.unwrap();
         reading.await.unwrap();
-        // A long silence between two writes is none of its business.
+        // Idle time between writes does not count.
         sleep(PATIENCE * 2).await;
         paced.write_all(b"x").await.unwrap();
         assert!(PATIENCE < began.elapsed());

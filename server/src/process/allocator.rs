@@ -1,6 +1,7 @@
-//! The allocator, and what it and the system are told about memory.
+//! The global allocator and its memory settings.
 //!
-//! Requests are many small buffers that one thread makes and another drops: glibc's allocator spent a tenth of a put's time on them.
+//! Requests consist of many small buffers that one thread allocates and another frees. glibc's allocator spent a tenth
+//! of a put's time on them.
 
 use std::ffi::c_long;
 use std::io;
@@ -11,40 +12,45 @@ use libmimalloc_sys::mi_option_t;
 use super::priority;
 use super::worker_threads::run_alone;
 
-/// mimalloc's number for the milliseconds after which whichever thread frees something gives back all that is unused.
+/// mimalloc's ID for the purge delay option: the milliseconds after which any thread that frees memory returns all
+/// unused memory to the OS.
 const PURGE_DELAY: mi_option_t = 15;
-/// Between two rounds of the thread that does it instead.
+/// Interval of the background thread that purges instead.
 const GIVE_BACK_INTERVAL: Duration = Duration::from_secs(2);
-/// Others do it only if that thread finds no time for so long.
+/// Other threads purge only if the background thread has not run for this long.
 const PURGE_DELAY_MILLIS: c_long = 10_000;
 
-/// Everything that this process allocates comes from here.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Keeps huge pages from this process. The system clears each one whole at its first byte, which on a virtual machine takes milliseconds, and whoever waits for that thread waits with it. A member
-/// whose memory grows, for a large answer or a log that a follower misses, would stall again and again.
+/// Disables transparent huge pages for this process.
+///
+/// The kernel zeroes a whole huge page on first touch. On a virtual machine that takes milliseconds, and also stalls
+/// everything that waits for the faulting thread. A member whose memory grows, for a large response or for the Raft log
+/// of a lagging follower, would stall repeatedly.
 pub(crate) fn refuse_huge_pages() {
-    // A system that knows no such pages has nothing to refuse.
+    // Fails only on a kernel without them.
     let _ = nix::sys::prctl::set_thp_disable(true);
 }
 
-/// Gives back to the system what the allocator keeps for the next wishes of this thread, or of nobody in particular. Worth it after a load, which gathers and sorts in buffers that nothing later needs.
+/// Returns the allocator's unused memory, from this thread's cache and the shared pool, to the OS. Worthwhile after
+/// loading the store, which uses large temporary buffers for sorting.
 #[expect(unsafe_code, reason = "a call into the allocator that takes no pointer and has no condition")]
 pub(crate) fn give_back() {
-    // SAFETY: it may be called at any time by any thread.
+    // SAFETY: `mi_collect` may be called from any thread at any time.
     unsafe { libmimalloc_sys::mi_collect(true) }
 }
 
-/// Leaves the giving back to [`keep_giving_back`]. For the first moment of the process.
+/// Leaves purging to [`keep_giving_back`]. Must be called first in `main`, before any other thread exists.
 #[expect(unsafe_code, reason = "a call into the allocator that takes no pointer")]
 pub(crate) fn delay_giving_back() {
-    // SAFETY: the option is one of the allocator's, and there is no other thread yet that could read it.
+    // SAFETY: the option ID is valid, and no other thread exists yet that could read the option.
     unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, PURGE_DELAY_MILLIS) }
 }
 
-/// Has a thread of its own give back what is unused. After a large answer that takes tens of milliseconds, which the allocator would take from a thread that serves requests; and it would
-/// not do it while the member is idle.
+/// Starts a thread that periodically returns unused memory to the OS. After a large response, that takes tens of
+/// milliseconds, which the allocator would otherwise spend on a thread that serves requests. The allocator would also
+/// never purge while the member is idle.
 pub(crate) fn keep_giving_back() -> io::Result<()> {
     let work = async {
         priority::give_way();
@@ -60,11 +66,11 @@ pub(crate) fn keep_giving_back() -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// The bindings have no name for it. No other option begins as one second.
+    /// The bindings have no constant for this option. It is the only one that defaults to one second.
     #[test]
     #[expect(unsafe_code, reason = "a call into the allocator that takes no pointer")]
     fn the_delay_has_its_number() {
-        // SAFETY: it only reads, and checks the number.
+        // SAFETY: `mi_option_get` only reads, and validates the option ID.
         assert_eq!(unsafe { libmimalloc_sys::mi_option_get(PURGE_DELAY) }, 1_000);
     }
 }

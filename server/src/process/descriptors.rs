@@ -1,8 +1,9 @@
-//! How many files and connections the process may have open at once.
+//! The process's file descriptor limit.
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-/// Raises the limit to what the system allows, as the runtime of Go does: the lower one is a default for programs that cannot deal with more.
+/// Raises the soft limit to the hard limit, as the Go runtime does. The soft default exists only for programs that
+/// cannot handle more descriptors.
 pub(crate) fn raise_limit() {
     let raised = getrlimit(Resource::RLIMIT_NOFILE)
         .and_then(|(soft, hard)| if soft < hard { setrlimit(Resource::RLIMIT_NOFILE, hard, hard) } else { Ok(()) });
@@ -11,7 +12,7 @@ pub(crate) fn raise_limit() {
     }
 }
 
-/// The limit.
+/// The current soft limit, or zero if it cannot be read.
 pub(crate) fn limit() -> u64 {
     getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft)
 }

@@ -1,4 +1,4 @@
-//! Why a member ended that nobody told to, and the last line of its log.
+//! Why the process exits with an error, and the fatal log line for each cause.
 
 use detcd_io::boot::execute::BootError;
 use detcd_io::fault::Fault;
@@ -11,19 +11,19 @@ use crate::transport::tls::Unusable;
 
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// It did not start.
+    /// Booting from the data directory failed.
     Boot(BootError),
-    /// It did not find its cluster.
+    /// Cluster discovery failed.
     Discovery(DiscoveryError),
     /// A port could not be bound.
     Listener { network: &'static str, address: String, cause: String },
-    /// A certificate, key or list cannot be used.
+    /// A certificate, key or CRL is unusable.
     Tls(Unusable),
-    /// The machine failed.
+    /// A fatal local error, such as a disk failure.
     Fault(Fault),
     /// The process could not be set up.
     Process(std::io::Error),
-    /// The member holds other data than its cluster.
+    /// The member's data differs from the cluster's.
     Inconsistent(Inconsistent),
 }
 
@@ -38,7 +38,7 @@ impl From<life::Failure> for Failure {
 }
 
 impl Failure {
-    /// The last line of the log.
+    /// The final log line.
     pub(crate) fn line(&self) -> Line {
         match self {
             Self::Boot(error) => {
@@ -71,7 +71,7 @@ impl Failure {
     }
 }
 
-/// What to do about a port that could not be bound.
+/// The remedy for a failed bind.
 fn listener_hint(network: &str, cause: &str) -> &'static str {
     match cause {
         "address already in use" if network == "unix" => {
@@ -89,7 +89,7 @@ fn listener_hint(network: &str, cause: &str) -> &'static str {
     }
 }
 
-/// What to do about it, where that is not said already.
+/// Adds the hint unless it is empty.
 fn with_hint(line: Line, hint: &str) -> Line {
     if hint.is_empty() { line } else { line.with("hint", hint) }
 }

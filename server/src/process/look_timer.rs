@@ -1,6 +1,7 @@
-//! What the thread that looks after the workers sleeps by: it rings only while a worker is at work.
+//! The timer that wakes the runtime's monitor thread. It fires only while a worker is busy.
 //!
-//! Workers that are seldom woken set it when they begin and clear it when they rest, so that it never rings in an idle member. Where that happens often, letting it ring is cheaper.
+//! A worker arms it when it unparks and disarms it when it parks, so it never fires in an idle member. If workers park
+//! and unpark frequently, the timer stays armed, because letting it fire is cheaper.
 
 use std::io;
 use std::sync::atomic::AtomicBool;
@@ -10,21 +11,20 @@ use std::time::{Duration, Instant};
 
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
 
-/// From its setting to its ring: how long nobody may look for news.
+/// Time from arming to firing: the longest that I/O may go unpolled.
 const DELAY: Duration = Duration::from_millis(20);
-/// Settings within that time which together cost less than a ring.
+/// Arming more often than this within one `DELAY` costs more than letting the timer fire.
 const SETTINGS_MAX: u32 = 8;
-/// Why no error of the timer is expected.
+/// The `expect` message for timerfd calls.
 const SOUND: &str = "an open timer takes any valid time";
 
-/// The timer.
 #[derive(Debug)]
 pub(super) struct LookTimer {
     fd: TimerFd,
-    /// Both change under the lock.
+    /// Both flags change only under the lock.
     is_set: AtomicBool,
     stays_set: AtomicBool,
-    /// Since when settings are counted, and how many there were.
+    /// The start of the current counting window, and how often the timer was armed in it.
     settings: Mutex<(Instant, u32)>,
 }
 
@@ -38,7 +38,7 @@ impl LookTimer {
         self.settings.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sets it, unless it is.
+    /// Arms the timer unless it is already armed.
     pub(super) fn set(&self) {
         if self.is_set.load(SeqCst) {
             return;
@@ -51,19 +51,21 @@ impl LookTimer {
         }
     }
 
-    /// Clears it, unless it is set too often or `is_needed`. Who makes that true calls [`Self::set`] afterwards.
+    /// Disarms the timer, unless it is armed too often or `is_needed` returns true. A thread that makes `is_needed`
+    /// true must call [`Self::arm`] afterwards.
     pub(super) fn clear_unless(&self, is_needed: impl Fn() -> bool) {
         if self.stays_set.load(SeqCst) {
             return;
         }
         let _settings = self.lock();
-        // In this order: whoever needs it is either seen, or sees that it is not set.
+        // The order matters: a thread that needs the timer is either seen by `is_needed`, or sees that the timer is
+        // disarmed.
         if !self.stays_set.load(SeqCst) && self.is_set.swap(false, SeqCst) {
             if is_needed() { self.is_set.store(true, SeqCst) } else { self.fd.unset().expect(SOUND) }
         }
     }
 
-    /// Sets it so that nobody clears it.
+    /// Arms the timer and prevents it from being disarmed.
     pub(super) fn keep(&self) {
         let _settings = self.lock();
         self.stays_set.store(true, SeqCst);
@@ -72,7 +74,7 @@ impl LookTimer {
         }
     }
 
-    /// Waits for a ring. Then it is not set.
+    /// Blocks until the timer fires, which leaves it disarmed.
     pub(super) fn wait(&self) {
         self.fd.wait().expect(SOUND);
         let _settings = self.lock();
@@ -90,7 +92,7 @@ mod tests {
 
     use super::*;
 
-    /// Whether it runs, or has rung.
+    /// Whether the timer is running or has fired.
     fn will_ring(timer: &LookTimer) -> bool {
         std::thread::sleep(2 * DELAY);
         fcntl(&timer.fd, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).unwrap();

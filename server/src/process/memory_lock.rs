@@ -1,11 +1,12 @@
-//! `--memory-mlock`: what this process has touched stays in memory.
+//! `--memory-mlock`: locks the pages that the process has touched into memory.
 //!
-//! Only touched pages are locked. The store's map is larger than its file, and the allocator keeps room that it may never use: locking all of that would need memory that nobody asked for.
+//! Untouched pages are not locked. The store's memory map is larger than its file, and the allocator reserves space
+//! that it may never use, so locking everything would waste memory.
 
 use nix::errno::Errno;
 use nix::sys::mman::{MlockAllFlags, mlockall};
 
-/// Locks what is mapped and what will be.
+/// Locks current and future mappings.
 pub(crate) fn lock_memory() -> Result<(), Errno> {
     #[cfg(target_os = "linux")]
     let once_touched = MlockAllFlags::from_bits_retain(nix::libc::MCL_ONFAULT);

@@ -1,4 +1,4 @@
-//! What only the process does: threads, signals, memory, descriptors, the service manager.
+//! Process-level concerns: threads, signals, memory, file descriptors and systemd.
 
 pub(crate) mod allocator;
 pub(crate) mod descriptors;

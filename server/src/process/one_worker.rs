@@ -1,7 +1,9 @@
-//! Tasks that leave the other workers asleep.
+//! Runs a task without waking other tokio workers.
 //!
-//! tokio wakes a second worker whenever a task wakes itself, and whenever a thread outside the runtime wakes a task. Where there is little to do, that costs more than the work. So a task here
-//! that is woken while it runs is polled again at once; and while all workers rest, a thread outside rings a bell, which only the worker that waits for sockets hears.
+//! tokio wakes a second worker whenever a task wakes itself, or a thread outside the runtime wakes a task. Under light
+//! load that costs more than the work itself. Here, a task that is woken while it is being polled is polled again
+//! immediately. While all workers are parked, an outside thread signals an eventfd instead, which wakes only the worker
+//! that is polling I/O.
 
 use std::future::poll_fn;
 use std::io;
@@ -18,17 +20,17 @@ use tokio::io::unix::AsyncFd;
 
 use super::worker_threads::{Activity, is_worker};
 
-/// How often a task is polled in a row before others get their turn.
+/// Maximum number of consecutive polls before yielding to other tasks.
 const ROUNDS_MAX: usize = 4;
 
-/// How other threads reach a task while all workers rest.
+/// An eventfd through which outside threads wake a task while all workers are parked.
 pub(crate) struct Bell {
     event: AsyncFd<EventFd>,
     workers: Arc<Activity>,
 }
 
 impl Bell {
-    /// One for the runtime that this is called in, which has these workers.
+    /// Registers with the current runtime, whose workers `workers` tracks.
     #[expect(unsafe_code, reason = "tokio has no other way to listen to a descriptor")]
     pub(crate) fn new(workers: Arc<Activity>) -> io::Result<Self> {
         let event = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?;
@@ -37,12 +39,13 @@ impl Bell {
         Ok(Self { event, workers })
     }
 
-    /// Answers whether it rang. A worker that is busy would hear it late.
+    /// Returns whether the eventfd was signalled. It is not used while a worker is busy, since that worker would notice
+    /// it late.
     fn ring(&self) -> bool {
         !is_worker() && !self.workers.is_any_at_work() && self.event.get_ref().write(1).is_ok()
     }
 
-    /// Has the task woken by the next ring. Each is an event of its own, so the counter is never read.
+    /// Registers the task for the next signal. Each write is a separate readiness event, so the counter is never read.
     fn listen(&self, context: &mut Context<'_>) {
         while let Poll::Ready(Ok(mut rung)) = self.event.poll_read_ready(context) {
             rung.clear_ready();
@@ -64,7 +67,7 @@ impl Wake for Task {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        // Who polls looks once more after it said that it has ended.
+        // The poller rechecks `is_woken` after it clears `is_polled`, so no wakeup is lost.
         let is_seen = self.is_woken.swap(true, SeqCst) || self.is_polled.load(SeqCst);
         if !is_seen && !self.bell.as_ref().is_some_and(Bell::ring) {
             self.waker.wake();
@@ -72,7 +75,7 @@ impl Wake for Task {
     }
 }
 
-/// Runs `work` so. `bell` is for work that threads outside the runtime wake.
+/// Runs `work` as described in the module documentation. Pass `bell` if threads outside the runtime wake it.
 pub(crate) async fn on_one_worker<T>(work: impl Future<Output = T>, bell: Option<Bell>) -> T {
     let task = Arc::new(Task { bell, ..Task::default() });
     let (waker, mut work) = (Waker::from(Arc::clone(&task)), pin!(work));

@@ -1,17 +1,19 @@
-//! Threads that give way to others.
+//! Lowers the scheduling priority of background threads.
 
-/// What a thread that gives way is worth to Linux: a tenth of another one.
+/// On Linux, this gives a thread about a tenth of the CPU weight of a normal one.
 const NICENESS: i32 = 10;
 
-/// Lets other threads go before the calling one whenever they want a processor.
+/// Lowers the calling thread's priority.
 pub(crate) fn give_way() {
-    // To Linux a thread is a process of its own here. Where that is forbidden, it works on as any other.
+    // On Linux, `setpriority` applies to the calling thread only. If it is not permitted, the thread keeps its
+    // priority.
     if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
         tracing::debug!(%error, "a thread keeps its priority");
     }
 }
 
-/// Computes something in time that nobody else wants, on a thread that does nothing else. Such a thread stands still for long on a busy machine, and with it whoever waits for a lock that it holds.
+/// Runs `compute` on a dedicated thread that gets only idle CPU time. On a busy machine that thread can starve for a
+/// long time, and so can any thread waiting for a lock that it holds.
 pub(crate) fn when_idle<T: Send>(compute: impl Fn() -> T + Sync) -> T {
     std::thread::scope(|scope| {
         let idle = std::thread::Builder::new().spawn_scoped(scope, || {
@@ -22,11 +24,12 @@ pub(crate) fn when_idle<T: Send>(compute: impl Fn() -> T + Sync) -> T {
     })
 }
 
-/// Lets the calling thread have only what others leave. Unlike a nice one, it is interrupted as soon as another wakes.
+/// Moves the calling thread to `SCHED_IDLE`. Unlike a niced thread, it is preempted as soon as another thread wakes.
 #[expect(unsafe_code, reason = "neither nix nor rustix has this call")]
 fn run_only_when_idle() {
     use nix::libc;
-    // SAFETY: the parameters are numbers, which this policy wants zero, and they are only read during the call.
+    // SAFETY: `sched_param` holds only integers, which this policy requires to be zero, and it is read only during the
+    // call.
     let errno = unsafe { libc::pthread_setschedparam(libc::pthread_self(), libc::SCHED_IDLE, &std::mem::zeroed()) };
     if errno != 0 {
         tracing::debug!(errno, "a thread keeps its priority");

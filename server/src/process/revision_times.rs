@@ -1,4 +1,4 @@
-//! Notes once a second which revision the member has, if that has changed: [`detcd_io::revision_times`].
+//! Records the current revision once per second if it has changed. See [`detcd_io::revision_times`].
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Runs until the member stops. It blocks its thread, and a failure stops nothing.
+/// Runs until the member stops. Blocks its thread. Write failures are not fatal.
 pub(crate) async fn note<B: Backend>(member: ServerContext<B>, directory: PathBuf) {
     let (mut noted, mut has_failed, mut is_over) = (0, false, false);
     while !is_over {
@@ -24,7 +24,7 @@ pub(crate) async fn note<B: Backend>(member: ServerContext<B>, directory: PathBu
             () = member.driver().stopped() => true,
             () = changed => false,
         };
-        // Read before the clock, so that nothing later than the time is in it.
+        // Read the revision before the clock, so that it includes nothing written after the recorded time.
         let revision = member.store().current();
         if revision == noted {
             continue;

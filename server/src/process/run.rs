@@ -1,7 +1,7 @@
-//! The life of a member in a process of its own: bind, boot, and what the library's [`live`] needs around it: threads, sockets, signals.
+//! Runs a member as a process: binds the ports, boots, and gives [`live`] its threads, sockets and signals.
 //!
-//! Ports are bound before the data directory is touched, and clients are served only after the member has published itself: `ready to serve
-//! client requests` and the service manager's readiness mean exactly that.
+//! Ports are bound before the data directory is touched. Clients are served only after the member has published its
+//! attributes, which is exactly what `ready to serve client requests` and systemd's readiness notification mean.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -68,12 +68,12 @@ use crate::transport::dialer::Dialer;
 use crate::transport::listeners::{self, Bound, ClientListener, Serving};
 use crate::transport::resolver::Names;
 
-/// For the names of this member's own URLs to be found, as in etcd.
+/// Timeout for resolving the host names in this member's URLs, as in etcd.
 const NAMES_WITHIN: Duration = Duration::from_secs(30);
-/// For the spans that wait at the end.
+/// Timeout for exporting the remaining spans at shutdown.
 const LAST_SPANS: Duration = Duration::from_secs(1);
 
-/// The counters beside the data directory. Writing them is best effort: it never stops a start.
+/// The startup counters, stored next to the data directory. Writing them is best effort and never fails a start.
 struct Counters {
     path: Option<PathBuf>,
     journal: StartCounters,
@@ -96,7 +96,7 @@ impl Counters {
     }
 }
 
-/// What a member has of its process.
+/// Process-wide state that the member borrows.
 #[derive(Clone, Copy)]
 struct Shared<'a> {
     told: &'a Told,
@@ -105,7 +105,7 @@ struct Shared<'a> {
     workers: &'a Arc<Activity>,
 }
 
-/// Runs a member until a signal or a failure ends it.
+/// Runs a member until a signal or a failure stops it.
 pub(crate) fn run(config: &Config, told: &Told, info: &ProcessInfo) -> Result<Ended<c_int>, Failure> {
     allocator::refuse_huge_pages();
     allocator::keep_giving_back().map_err(Failure::Process)?;
@@ -142,7 +142,7 @@ pub(crate) fn run(config: &Config, told: &Told, info: &ProcessInfo) -> Result<En
     manager.enter(Stage::Starting("waiting for more than half of the voters"));
     let _living = told.living();
     let (ended, threads) = runtime.block_on(live_on(config, shared, booted, ports, (counters, began)))?;
-    // With the services go the last who could ask for a copy, and with the copier the last who has the store open.
+    // Dropping the services drops the last copier handles. The copier then exits, and it is the last user of the store.
     drop(runtime);
     for thread in threads {
         let _ = thread.join();
@@ -150,7 +150,7 @@ pub(crate) fn run(config: &Config, told: &Told, info: &ProcessInfo) -> Result<En
     Ok(ended)
 }
 
-/// The member's sockets. Other members are answered from the first moment on, clients once the member has published itself.
+/// The member's listeners. Peers are served immediately, and clients once the member has published its attributes.
 struct Ports {
     clients: Vec<ClientListener>,
     monitors: Vec<Listener>,
@@ -158,7 +158,7 @@ struct Ports {
     starting: Starting,
     closing_peers: watch::Sender<bool>,
     places: Vec<Arc<Places>>,
-    /// The way to other members.
+    /// Dials peers.
     dialer: Dialer,
 }
 
@@ -192,7 +192,8 @@ async fn start(config: &Config, asked: StartOptions) -> Result<Booted<RealDisk, 
     boot(&disk, &start, |directory| async move { Lmdb::open_on(disk, &directory) }).await
 }
 
-/// What was asked, with what has to be looked up for it: addresses, and other members where this one has never run.
+/// Completes the start options with the lookups that a first start needs: discovery, name resolution and the running
+/// cluster.
 async fn looked_up(config: &Config, ports: &mut Ports) -> Result<StartOptions, DiscoveryError> {
     let (mut asked, machine) = (config.asked.clone(), machine());
     let found = inspect(&RealDisk::default(), &config.data.places).await;
@@ -200,22 +201,22 @@ async fn looked_up(config: &Config, ports: &mut Ports) -> Result<StartOptions, D
         return Ok(asked);
     }
     if let Some(discovery) = &config.urls.discovery {
-        // A member that cannot start even alone must not take a founder's place.
+        // A member that could not even start alone must not take an initial member's slot in discovery.
         asked.initial_cluster = cluster_of_one(&asked.name, &asked.advertise_peer_urls);
         if !matches!(plan(&found, &asked, &machine), Ok(_) | Err(StartRefusal::NobodyToJoin)) {
-            // Boot says why. Should the obstacle be gone by then, it must not found a cluster of one.
+            // Boot reports the reason. If the obstacle is gone by then, it must not bootstrap a single-member cluster.
             asked.initial_cluster.clear();
             return Ok(asked);
         }
         ports.starting.never_ran();
         discover(discovery, &mut asked).await?;
-        // Whoever forges a record has a public certificate for some host, but none for the domain.
+        // An attacker who forges an SRV record can get a public certificate for some host, but not for this domain.
         if let (Discovery::Dns { domain, .. }, None) = (discovery, &config.sockets.tls.peer.trusted) {
             ports.dialer.expect_domain(domain);
         }
     }
     asked.resolved = Names::default().find_all(asked.to_resolve(), NAMES_WITHIN).await;
-    // What is refused whatever others say needs nobody to be asked.
+    // Skip querying the peers if the start would be refused regardless of their responses.
     if let Ok(Planned { plan: Plan::Create(_), .. }) | Err(StartRefusal::NobodyToJoin) = plan(&found, &asked, &machine)
     {
         ports.starting.never_ran();
@@ -253,7 +254,7 @@ fn tell_notices(booted: &Booted<RealDisk, Lmdb>, log: &Log) {
     }
 }
 
-/// Warns, as etcd does, of a data directory that is open to other users.
+/// Warns, as etcd does, if other users can access the data directory.
 fn check_mode(directory: &Path) {
     let mode = directory.metadata().map_or(0, |found| found.mode() & 0o777);
     if mode & 0o077 != 0 {
@@ -262,7 +263,7 @@ fn check_mode(directory: &Path) {
     }
 }
 
-/// Puts the member together and lives its life. Answers with the threads that are left of it.
+/// Assembles the member and runs it. Also returns the threads that remain to be joined.
 async fn live_on(
     config: &Config,
     shared: Shared<'_>,
@@ -293,7 +294,7 @@ async fn live_on(
         following.is_told().await;
         starting.finished(router);
     });
-    // From the first moment on: whether a member comes up is what they want to know.
+    // Serve monitoring immediately, since it is used to see whether the member comes up.
     let monitors = listeners::serve_monitors(monitors, &parts.member, &metrics, config, &closing_peers.subscribe());
     let mut process = Process {
         config,
@@ -314,7 +315,7 @@ async fn live_on(
     process.run_blocking("detcd-times", noting).map_err(Failure::Process)?;
     let ended = live(parts, receiver, config, &mut process).await?;
     if let Some(exporter) = exporter {
-        // A collector that is away must not hold up the end.
+        // An unreachable collector must not delay shutdown.
         let _ = tokio::time::timeout(LAST_SPANS, exporter).await;
     }
     Ok((ended, process.threads))
@@ -326,7 +327,7 @@ fn entropy() -> Result<Entropy, Failure> {
     Ok(Entropy::from_bytes(seed))
 }
 
-/// A tracer, and the task that sends its spans.
+/// A tracer and the task that exports its spans.
 type Tracing = (Arc<Tracer>, tokio::task::JoinHandle<()>);
 
 fn tracer(config: &Config, closed: watch::Receiver<bool>) -> Result<Option<Tracing>, Failure> {
@@ -337,7 +338,7 @@ fn tracer(config: &Config, closed: watch::Receiver<bool>) -> Result<Option<Traci
     Ok(Some((tracer, tokio::spawn(exporting))))
 }
 
-/// The process around a member.
+/// The real process as the member's host.
 struct Process<'a> {
     config: &'a Config,
     shared: Shared<'a>,
@@ -353,7 +354,7 @@ struct Process<'a> {
     network: Network,
 }
 
-/// The sockets of clients.
+/// The state of the client listeners.
 enum Clients {
     Bound(Vec<ClientListener>, ProcessInfo),
     Served(Serving),
@@ -413,7 +414,7 @@ impl Host<Lmdb> for Process<'_> {
     async fn disconnect(&mut self) {
         self.network.set_peers(&[]);
         self.closing_peers.send_replace(true);
-        // Nobody waits for them: who watches asks again.
+        // Monitoring connections are not drained, since scrapers retry.
         self.monitors = None;
         if let Some(peers) = self.peers.take() {
             peers.finished().await;
@@ -422,7 +423,8 @@ impl Host<Lmdb> for Process<'_> {
 }
 
 impl Process<'_> {
-    /// Starts the threads that hash passwords: one for two processors, and one for guesses. They give way to whoever serves requests.
+    /// Starts the password hashing threads: one per two CPUs, plus one for suspected brute-force attempts. All run at a
+    /// lower priority than request handling.
     fn hash_passwords(&mut self, member: &ServerContext<Lmdb>) -> std::io::Result<()> {
         let threads = std::thread::available_parallelism().map_or(1, usize::from).div_ceil(2);
         for lane in std::iter::repeat_n(Lane::Usual, threads).chain([Lane::Guesses]) {
@@ -437,7 +439,7 @@ impl Process<'_> {
             };
             self.run_blocking("detcd-password", working)?;
         }
-        // Nobody waits for the last one: on a busy machine its hash takes many seconds.
+        // The last thread is not joined: on a busy machine, its idle-priority hash can take many seconds.
         self.threads.pop();
         Ok(())
     }
@@ -451,7 +453,7 @@ impl Process<'_> {
     }
 }
 
-/// What connects this member with others: the transport, what writes the stores that they send, and the driver's line.
+/// Builds the peer transport, the snapshot receiver, and the driver's connection to the transport.
 fn network(
     config: &Config,
     booted: &Booted<RealDisk, Lmdb>,

@@ -1,7 +1,9 @@
-//! Signals: which of them end the process, and which do nothing to it.
+//! Signal handling.
 //!
-//! SIGTERM, SIGINT and SIGHUP are heard by a thread of their own from the first moment on. A member that lives is told, and ends in order; a second signal changes nothing. One that still starts, or
-//! starts again, may be waiting for anything: the process ends at once, as any does by SIGQUIT. Nothing is lost by that: a start may be cut short anywhere, as by a lost power.
+//! A dedicated thread handles SIGTERM, SIGINT and SIGHUP from the start of the process. A running member is notified
+//! and shuts down gracefully; further signals have no effect. A member that is still starting or restarting may be
+//! blocked on anything, so the process exits immediately, as it always does on SIGQUIT. This is safe because startup
+//! tolerates an interruption at any point, as by a power loss.
 
 use std::io;
 use std::sync::Arc;
@@ -12,7 +14,8 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use signal_hook::iterator::Signals;
 use tokio::sync::watch;
 
-/// What log rotation, timers and resource limits send. Their default is to end a process; Go's runtime goes on after them, and so etcd does.
+/// Signals sent by log rotation, timers and resource limits. They terminate a process by default, but the Go runtime
+/// ignores them, and so etcd does.
 const HARMLESS: [c_int; 9] = [
     libc::SIGUSR1,
     libc::SIGUSR2,
@@ -25,36 +28,36 @@ const HARMLESS: [c_int; 9] = [
     libc::SIGPWR,
 ];
 
-/// Ignores a signal from now on. Answers whether it was ignored before.
+/// Ignores a signal from now on. Returns whether it was already ignored.
 #[expect(unsafe_code, reason = "nothing safe ignores a signal, and a handler would cut system calls short")]
 fn ignore(signal: c_int) -> bool {
     // SAFETY: no code runs when an ignored signal arrives.
     unsafe { libc::signal(signal, libc::SIG_IGN) == libc::SIG_IGN }
 }
 
-/// Knows whether the process was told to end. Clones share it.
+/// Tracks whether a shutdown signal has arrived. Clones share the state.
 #[derive(Clone, Debug)]
 pub(crate) struct Told {
     by: watch::Receiver<Option<c_int>>,
     is_living: Arc<AtomicBool>,
 }
 
-/// While there is one, a member lives and ends by itself.
+/// While this guard exists, a signal triggers a graceful shutdown instead of an immediate exit.
 #[derive(Debug)]
 pub(crate) struct Living<'a>(&'a Told);
 
 impl Told {
-    /// Hears signals from now on, and lets the process go on after those that mean nothing to it. `end` ends the process by one.
+    /// Starts the signal thread, and ignores the signals that etcd ignores. `end` terminates the process with a signal.
     ///
     /// # Errors
-    /// The system has no room for another thread.
+    /// The thread cannot be spawned.
     pub(crate) fn listen(end: fn(c_int)) -> io::Result<Self> {
-        // The first of the real-time signals ends etcd, too.
+        // The first real-time signal is left out because it also terminates etcd.
         for signal in HARMLESS.into_iter().chain(libc::SIGRTMIN() + 1..=libc::SIGRTMAX()) {
             ignore(signal);
         }
         let mut signals = Signals::new([SIGINT, SIGTERM, SIGQUIT])?;
-        // Under `nohup` it stays ignored.
+        // Under `nohup`, SIGHUP stays ignored.
         if !ignore(SIGHUP) {
             signals.add_signal(SIGHUP)?;
         }
@@ -64,7 +67,7 @@ impl Told {
         let hear = move || {
             for signal in signals.forever() {
                 if signal == SIGQUIT {
-                    // Whoever sends it wants to look at the process as it is.
+                    // The sender wants to inspect the process in its current state, so skip the graceful shutdown.
                     end(signal);
                 }
                 let is_first = tell.send_if_modified(|told| told.replace(signal).is_none());
@@ -87,18 +90,18 @@ impl Told {
         (sender, Self { by, is_living: Arc::default() })
     }
 
-    /// A member lives from now on.
+    /// Marks the member as running until the guard is dropped.
     pub(crate) fn living(&self) -> Living<'_> {
         self.is_living.store(true, Ordering::SeqCst);
         Living(self)
     }
 
-    /// Waits until it is told.
+    /// Waits for a shutdown signal and returns it.
     pub(crate) async fn ending(&self) -> c_int {
         let told = self.by.clone().wait_for(Option::is_some).await.ok().and_then(|by| *by);
         match told {
             Some(signal) => signal,
-            // The thread that tells never ends.
+            // Not reached in practice: the signal thread never exits.
             None => std::future::pending().await,
         }
     }

@@ -13,7 +13,7 @@ DATA_DIR is the directory that contains member/. Stop the member before you run 
 A file named db.imported is etcd's database from before the move to detcd, and is out of date.
 ";
 
-/// Writes the note into the directory of `.snap` files. The member runs without it.
+/// Writes the note into the directory of `.snap` files. A failure is not fatal.
 pub(super) fn write(directory: &Path) {
     let path = directory.join("README");
     if std::fs::read(&path).is_ok_and(|text| text == NOTE.as_bytes()) {

@@ -5,7 +5,7 @@ use detcd_io::wal::Metadata;
 use detcd_server::config::Config;
 use detcd_server::context::VERSION;
 
-/// The data directory is open, and peers are served.
+/// Logged once the data directory is open and peers are served.
 pub(super) fn starting(config: &Config, metadata: Metadata) {
     let (urls, data) = (&config.urls, &config.data);
     tracing::info!(
@@ -30,7 +30,7 @@ pub(super) fn starting(config: &Config, metadata: Metadata) {
     urls.listen_metrics.iter().for_each(|url| tracing::info!(address = url.as_str(), "serving metrics"));
 }
 
-/// Clients are served.
+/// Logged once clients are served.
 pub(super) fn serving(config: &Config) {
     let urls = &config.urls;
     let traffic = if urls.listen_client_http.is_empty() { "grpc+http" } else { "grpc" };

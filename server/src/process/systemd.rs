@@ -1,6 +1,7 @@
-//! Tells the service manager how the member is: still starting, ready, alive, stopping.
+//! Notifies the service manager of the member's state: starting, ready, alive and stopping.
 //!
-//! Invariant: it hears `READY=1` only after the listeners answer. A manager that cannot be told, or does not listen, is no reason to stop or to wait.
+//! Invariant: `READY=1` is sent only after the listeners are serving. An unreachable or unresponsive service manager
+//! never stops or blocks the member.
 
 use std::env;
 use std::ffi::{OsStr, OsString};
@@ -17,26 +18,28 @@ use tokio::time::sleep;
 
 use super::worker_threads::run_alone;
 
-/// How long the manager may take to make room for a message.
+/// Write timeout for the notification socket.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Between two requests for more time to start, and what each asks for. So a start may take any time, but not freeze.
+/// How often the start timeout is extended, and by how much. Startup may take any time, but a frozen process still
+/// times out.
 const EXTEND_EVERY: Duration = Duration::from_millis(500);
 const EXTEND_BY: Duration = Duration::from_secs(30);
 
-/// What a member is doing.
+/// The state reported to the service manager.
 #[derive(Clone, Debug)]
 pub(crate) enum Stage {
-    /// With what `systemctl status` shows.
+    /// Carries the status text for `systemctl status`.
     Starting(&'static str),
     Serving(DriverHandle),
     Stopping,
 }
 
-/// The way to the service manager, if there is one.
+/// A handle to the service manager. Does nothing if there is none.
 pub(crate) struct ServiceManager(watch::Sender<Stage>);
 
 impl ServiceManager {
-    /// The one in `NOTIFY_SOCKET`. It is told by a thread of its own, since loading a store holds up the one that starts the member.
+    /// Uses the socket in `NOTIFY_SOCKET`. Notifications are sent from a dedicated thread, because loading the store
+    /// blocks the thread that starts the member.
     pub(crate) fn find() -> io::Result<Self> {
         let (stage, stages) = watch::channel(Stage::Starting("looking for the cluster"));
         if let Some(socket) = env::var_os("NOTIFY_SOCKET").filter(|socket| !socket.is_empty()) {
@@ -50,7 +53,7 @@ impl ServiceManager {
     }
 }
 
-/// The time between two signs of life, if this process owes any.
+/// The interval between watchdog pings, if the watchdog is enabled for this process.
 fn watchdog() -> Option<Duration> {
     let is_own = env::var("WATCHDOG_PID").map_or(true, |pid| pid.parse() == Ok(std::process::id()));
     let micros: u64 = env::var("WATCHDOG_USEC").ok()?.parse().ok()?;
@@ -92,7 +95,8 @@ impl Notifier {
         }
     }
 
-    /// A member is alive while its driver answers. It needs no leader for that: a restart would not bring one.
+    /// Pings the watchdog while the driver responds. A leader is not required, because a restart would not bring one
+    /// back.
     async fn show_life(&self, stage: &Stage) {
         let Some(pause) = self.watchdog else { return };
         loop {
@@ -106,7 +110,8 @@ impl Notifier {
         }
     }
 
-    /// For what is said often. A socket that is wrong gets its one warning with the readiness.
+    /// Logs failures at debug level, for frequent messages. A bad socket gets a single warning, from the readiness
+    /// notification.
     fn mention(&self, message: &str) {
         if let Err(error) = self.send(message) {
             tracing::debug!(%error, "the service manager was not told");
@@ -120,7 +125,7 @@ impl Notifier {
     }
 }
 
-/// A path, or behind an `@` a name in the abstract namespace.
+/// Parses a socket path, or an abstract socket name that starts with `@`.
 fn address(manager: &OsStr) -> io::Result<SocketAddr> {
     match manager.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name),

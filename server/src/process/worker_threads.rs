@@ -1,7 +1,8 @@
-//! The threads that answer requests, and one that sees to it that a request which holds its thread up, waiting for the disk, holds up no other.
+//! The tokio worker threads, and a monitor thread that keeps one request blocked on the disk from stalling the others.
 //!
-//! tokio's workers look for news of sockets and timers in turn. The one that finds something works on it, and if that takes long, nobody looks meanwhile: the others sleep until there is work for them. So
-//! they are woken then, by work that is none. The runtime of Go has such a thread, too.
+//! tokio's workers take turns polling I/O and timers. The worker that finds an event handles it. If that takes long,
+//! nothing is polled meanwhile, because the other workers stay parked until they get work. The monitor then spawns a
+//! no-op task to wake one of them. The Go runtime has a similar thread.
 
 use std::cell::Cell;
 use std::io;
@@ -19,31 +20,30 @@ thread_local! {
     static IS_WORKER: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether the calling thread is one of the runtime's.
+/// Whether the calling thread belongs to the runtime.
 pub(crate) fn is_worker() -> bool {
     IS_WORKER.get()
 }
 
-/// The runtime with its workers. Dropped, it has ended.
+/// The runtime and its workers. Dropping it shuts them down.
 pub(crate) struct Workers {
     runtime: Runtime,
     seen: Arc<Activity>,
 }
 
-/// What is seen of the workers.
+/// Tracks whether the workers are parked.
 #[derive(Debug)]
 pub(crate) struct Activity {
     timer: LookTimer,
     count: u64,
-    /// How often one had nothing to do and went to look for news, or to sleep.
+    /// How often a worker has parked, to poll I/O or to sleep.
     rests: AtomicU64,
-    /// How often one went back to work.
+    /// How often a worker has unparked.
     returns: AtomicU64,
     is_over: AtomicBool,
 }
 
 impl Activity {
-    /// Whether one works on something.
     pub(crate) fn is_any_at_work(&self) -> bool {
         self.rests.load(SeqCst) < self.count + self.returns.load(SeqCst)
     }
@@ -75,7 +75,7 @@ impl Drop for Workers {
 }
 
 impl Workers {
-    /// One for each processor, and a second one where a container has less than two.
+    /// Starts one worker per CPU, but at least two, even in a container with fewer CPUs.
     pub(crate) fn start() -> io::Result<Self> {
         let count = available_parallelism().map_or(1, usize::from).max(2);
         let (rests, returns, is_over) = Default::default();
@@ -93,13 +93,12 @@ impl Workers {
         Ok(Self { runtime, seen })
     }
 
-    /// What tells whether they rest.
     pub(crate) fn activity(&self) -> Arc<Activity> {
         Arc::clone(&self.seen)
     }
 }
 
-/// Runs a part on a thread of its own, which has a small runtime for the part's queues and pauses.
+/// Runs a worker on a dedicated thread, with a single-threaded runtime for its channels and timers.
 pub(crate) fn run_alone(name: &str, part: impl Future<Output = ()> + Send + 'static) -> io::Result<JoinHandle<()>> {
     thread::Builder::new().name(name.to_owned()).spawn(|| {
         let runtime = Builder::new_current_thread().enable_time().build();
@@ -107,7 +106,7 @@ pub(crate) fn run_alone(name: &str, part: impl Future<Output = ()> + Send + 'sta
     })
 }
 
-/// The same for a part that only waits for queues: it sleeps and wakes for less.
+/// Runs a worker that only waits on channels on a dedicated thread. Without a runtime, sleeping and waking are cheaper.
 pub(crate) fn run_without_timers(
     name: &str,
     part: impl Future<Output = ()> + Send + 'static,
@@ -115,7 +114,7 @@ pub(crate) fn run_without_timers(
     thread::Builder::new().name(name.to_owned()).spawn(|| futures_executor::block_on(part))
 }
 
-/// Wakes a worker whenever one has worked on for a while and no other has looked for news.
+/// Wakes a worker whenever one has been busy for a while and no other has polled I/O.
 fn watch(workers: &Handle, seen: &Activity) {
     let mut rests = 0;
     while !seen.is_over.load(SeqCst) {
@@ -141,7 +140,7 @@ mod tests {
     fn a_task_that_blocks_its_thread_does_not_hide_the_news() {
         let workers = Workers::start().unwrap();
         let (tell, told) = mpsc::channel();
-        // Whoever sees the first timer end runs this, and does not look for the second one.
+        // The worker that sees the first timer fire runs this task, and cannot poll for the second timer.
         let blocking = workers.spawn(async move {
             tokio::time::sleep(Duration::from_millis(10)).await;
             told.recv_timeout(Duration::from_secs(20))

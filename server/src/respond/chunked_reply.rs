@@ -1,7 +1,11 @@
-//! A large reply, encoded piece by piece as it is read: that of a range, of a delete with its previous keys, or of a transaction with those and puts in it.
+//! Encodes a large response in chunks while it is being read: a range, a delete with previous key-values, or a
+//! transaction that contains those or puts.
 //!
-//! Gathered and encoded at once, a million keys would keep a thread of the runtime from everybody else, and be in memory twice. Protobuf's fields follow each other, so only the lists of keys
-//! are encoded ahead, and the rest is put around them at the end. Invariant: the pieces' bytes are the message's.
+//! Encoding a million keys at once would block a runtime thread and hold the data in memory twice. Protobuf fields are
+//! simply concatenated, so only the key-value lists are encoded ahead, and the other fields are added around them at
+//! the end.
+//!
+//! Invariant: the concatenated chunks equal the encoded message.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,33 +21,34 @@ use tonic::Status;
 
 use super::reply_budget::ReplyBudget;
 
-/// How long a client may leave a response unread while memory is short.
+/// How long a client may leave a response unread under memory pressure.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Of a piece: it ends with the first key and value that reach beyond.
+/// Target chunk size. A chunk ends with the first key-value that reaches it.
 const PIECE_BYTES: usize = 64 * 1024;
-/// Shorter pieces that follow each other are joined, so that they are no frames of their own.
+/// Adjacent chunks below this size are merged, so that they do not become separate frames.
 const SHORT_BYTES: usize = 4096;
-/// Replies with fewer bytes of keys and values are encoded at once.
+/// A response with fewer key and value bytes than this is not chunked.
 pub const LEAST_BYTES: usize = 2 * PIECE_BYTES;
 
-/// In the extensions of a request: whoever sends its answer can send [`ChunkedReply`].
+/// Request extension: the transport can send a [`ChunkedReply`].
 #[derive(Clone, Copy, Debug)]
 pub struct AcceptsChunks;
 
-/// In the extensions of a response: what is to be sent in place of its message. It is taken once; clones share what is left.
+/// Response extension: the bytes to send instead of the response's message. Each chunk is consumed once; clones share
+/// the remaining chunks.
 #[derive(Clone, Debug)]
 pub struct ChunkedReply(Arc<Mutex<Unsent>>);
 
 #[derive(Debug)]
 struct Unsent {
-    /// `None` once they were dropped because the client stalled.
+    /// `None` once the chunks were dropped because the client stalled.
     pieces: Option<VecDeque<Vec<u8>>>,
     charge: Option<Charge>,
 }
 
 impl ChunkedReply {
-    /// The next bytes of the message with its prefix.
+    /// Returns the next chunk of the length-prefixed message.
     #[must_use]
     pub fn next(&self) -> Option<Result<Bytes, Status>> {
         let Unsent { pieces, charge } = &mut *self.lock();
@@ -59,8 +64,8 @@ impl ChunkedReply {
         Some(Ok(piece.into()))
     }
 
-    /// Holds `charge` for what is unsent. While `budget` is tight, a client that stops reading loses its response:
-    /// otherwise it could block all large reads for good.
+    /// Holds `charge` for the unsent chunks. While `budget` is tight, a client that stops reading loses its response;
+    /// otherwise it could block all large reads indefinitely.
     pub fn hold(&self, charge: Option<Charge>, budget: ReplyBudget) {
         self.lock().charge = charge;
         let unsent = Arc::downgrade(&self.0);
@@ -83,14 +88,14 @@ impl ChunkedReply {
     }
 }
 
-/// A list of keys and values in a reply.
+/// The kind of a key-value list in a response.
 #[derive(Clone, Copy, Debug)]
 pub enum List {
-    /// What a range found.
+    /// The key-values of a range.
     Found,
-    /// What a put replaced: one at most.
+    /// The previous key-value of a put; at most one.
     Replaced,
-    /// What a delete took.
+    /// The previous key-values of a delete.
     Deleted,
 }
 
@@ -103,16 +108,16 @@ impl List {
     }
 }
 
-/// The beginnings of a reply's lists, encoded.
+/// The leading key-values of a response's lists, encoded ahead of the rest.
 #[derive(Debug, Default)]
 pub struct EncodedLists {
-    /// Each with the number of lists before it.
+    /// The encoded part of each list, with the list's index in the response.
     lists: VecDeque<(usize, Pieces)>,
     ended: usize,
 }
 
 impl EncodedLists {
-    /// Adds the next keys and values of the list under way.
+    /// Appends key-values to the current list.
     pub fn extend(&mut self, list: List, kvs: &[KeyValue]) {
         match self.lists.back_mut() {
             Some((number, pieces)) if *number == self.ended => pieces.add_kvs(list, kvs),
@@ -120,15 +125,16 @@ impl EncodedLists {
         }
     }
 
-    /// Goes on to the next list. Every range, put and delete has one, however short.
+    /// Advances to the next list. Every range, put and delete has one list, even if it is empty.
     pub const fn end_list(&mut self) {
         self.ended += 1;
     }
 
-    /// Takes over the rest of the reply, which is left empty. `None`: nothing was encoded, and `rest` is all of it.
+    /// Combines the encoded lists with the rest of the response, leaving `rest` empty. Returns `None` if nothing was
+    /// encoded ahead; `rest` is then the complete response.
     ///
     /// # Errors
-    /// It is too long for any message.
+    /// The response exceeds the maximum gRPC message size.
     pub fn finish(mut self, rest: &mut impl HasLists) -> Result<Option<ChunkedReply>, Status> {
         if self.lists.is_empty() {
             return Ok(None);
@@ -138,12 +144,12 @@ impl EncodedLists {
         assert!(self.lists.is_empty(), "every list has its place in the reply");
         let too_long = |_| Status::resource_exhausted(format!("grpc: message too large ({} bytes)", message.bytes));
         let length = u32::try_from(message.bytes).map_err(too_long)?;
-        // One byte says that nothing is compressed.
+        // The leading zero byte is gRPC's compression flag.
         let whole = Pieces::from([&[0][..], &length.to_be_bytes()].concat()).then(message);
         Ok(Some(ChunkedReply(Arc::new(Mutex::new(Unsent { pieces: Some(whole.encoded), charge: None })))))
     }
 
-    /// All of the next list, which ends with `rest`.
+    /// Returns the next list in full: its already encoded part, followed by `rest`.
     fn take(&mut self, list: List, rest: &[KeyValue]) -> Pieces {
         let begun = self.lists.pop_front_if(|(number, _)| *number == self.ended);
         self.end_list();
@@ -151,9 +157,9 @@ impl EncodedLists {
     }
 }
 
-/// A reply with lists of keys and values in it.
+/// A response that contains key-value lists.
 pub trait HasLists: Default {
-    /// Its bytes, with the next ones of `lists` at the beginnings of its own.
+    /// Encodes the response, starting each of its lists with the corresponding part from `lists`.
     fn into_pieces(self, lists: &mut EncodedLists) -> Pieces;
 }
 
@@ -203,7 +209,7 @@ impl HasLists for ResponseOp {
     }
 }
 
-/// Bytes of a message that follow each other.
+/// Consecutive chunks of an encoded message.
 #[derive(Debug, Default)]
 pub struct Pieces {
     encoded: VecDeque<Vec<u8>>,
@@ -228,7 +234,7 @@ impl Pieces {
         self
     }
 
-    /// The same as a field of a message around it.
+    /// Wraps the chunks as a length-delimited field of an enclosing message.
     fn in_field(self, number: u8) -> Self {
         let mut head = vec![field_key(number)];
         prost::encode_length_delimiter(self.bytes, &mut head).expect("a vector grows");
@@ -267,7 +273,7 @@ impl Pieces {
     }
 }
 
-/// What stands before a field that has a length, and a number below 16.
+/// The protobuf key of a length-delimited field whose number is below 16.
 const fn field_key(number: u8) -> u8 {
     (number << 3) | 2
 }
@@ -327,7 +333,7 @@ mod tests {
         txn_of(simple.prop_recursive(2, 8, 3, |op| txn_of(op).prop_map(|txn| Some(Response::ResponseTxn(txn)))))
     }
 
-    /// Encodes ahead as many of `kvs` as the next two of `counts` say.
+    /// Encodes two leading batches of `kvs` ahead. Their sizes are popped from `counts`.
     fn begin(list: List, kvs: &mut Vec<KeyValue>, counts: &mut Vec<usize>, lists: &mut EncodedLists) {
         for count in [counts.pop(), counts.pop()].into_iter().flatten().filter(|count| 0 < *count) {
             lists.extend(list, &kvs.drain(..count.min(kvs.len())).collect::<Vec<_>>());
@@ -351,7 +357,8 @@ mod tests {
         }
     }
 
-    /// Whatever `encode_ahead` takes out of a reply, the client gets all of it. Answers in how many pieces.
+    /// Asserts that the client receives the complete response, whatever `encode_ahead` removes from it. Returns the
+    /// number of chunks.
     fn check<T>(whole: &T, encode_ahead: impl FnOnce(&mut T, &mut EncodedLists)) -> usize
     where
         T: HasLists + Message + Clone + Debug + PartialEq,
@@ -417,7 +424,7 @@ mod tests {
 
     #[test]
     fn what_no_message_can_hold_is_refused() {
-        // Zeros that are never touched take no memory.
+        // Zeroed pages that are never touched use no memory.
         let pieces = Pieces::from(vec![0; 1 << 30]);
         let pieces = (0..3).fold(pieces, |pieces, _| pieces.then(vec![0; 1 << 30].into()));
         let lists = EncodedLists { lists: [(0, pieces)].into(), ended: 1 };

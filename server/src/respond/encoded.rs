@@ -1,4 +1,4 @@
-//! A response stream that its service encodes itself, because tonic would hold each message whole.
+//! A response stream that the service encodes itself, because tonic would buffer each message in full.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -7,13 +7,13 @@ use bytes::Bytes;
 use tokio_stream::Stream;
 use tonic::Status;
 
-/// gRPC's prefix of a message: a compression flag, and four bytes of length.
+/// The gRPC message prefix: a compression flag and a four-byte length.
 pub const PREFIX_BYTES: usize = 5;
 
-/// Prefixed messages, cut into frames at any position. An error is the stream's status.
+/// Length-prefixed messages, split into frames at arbitrary positions. An error is the stream's final status.
 pub type EncodedFrames = Pin<Box<dyn Stream<Item = Result<Bytes, Status>> + Send>>;
 
-/// In the extensions of a response: the transport sends these frames in place of the response's messages.
+/// Response extension: the transport sends these frames instead of the response's messages.
 #[derive(Clone)]
 pub struct EncodedStream(Arc<Mutex<Option<EncodedFrames>>>);
 
@@ -23,7 +23,7 @@ impl EncodedStream {
         Self(Arc::new(Mutex::new(Some(Box::pin(frames)))))
     }
 
-    /// The frames, for the first caller.
+    /// Takes the frames. Later calls return `None`.
     #[must_use]
     pub fn take(&self) -> Option<EncodedFrames> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take()

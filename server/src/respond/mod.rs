@@ -1,4 +1,4 @@
-//! From the engine's replies to etcd's responses, within a bound of memory for all of them.
+//! Converts the engine's replies into etcd responses, within a shared memory budget.
 
 pub mod chunked_reply;
 pub mod encoded;

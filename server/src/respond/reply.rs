@@ -1,6 +1,7 @@
-//! The engine's replies as etcd's responses: revisions become rows, and ranges inside transactions are read at their points.
+//! Converts the engine's replies into etcd responses: revisions are resolved to rows, and ranges inside transactions
+//! are evaluated at their read points.
 //!
-//! Rows are read here, outside apply and by the answering member alone, in bounded turns with yields between them.
+//! Rows are read here, outside apply and only on the responding member, in bounded batches with a yield between them.
 
 use std::sync::Arc;
 
@@ -29,10 +30,10 @@ use crate::respond::reply_budget::{ReplyPermit, SharedPermit};
 use crate::status;
 use crate::timeline::Phase;
 
-/// What a previous key takes of a turn besides its bytes: reading it is as much work as copying so many.
+/// The fixed cost that a previous key-value adds to a batch: reading a row is as much work as copying this many bytes.
 const ROW_BYTES: usize = 8 << 10;
 
-/// A stored key and value as clients see it.
+/// Converts a stored key-value to its protobuf form.
 #[must_use]
 pub fn key_value(kv: KeyValue) -> mvccpb::KeyValue {
     mvccpb::KeyValue {
@@ -49,39 +50,40 @@ fn revision_header(revision: i64) -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader { revision, ..pb::ResponseHeader::default() })
 }
 
-/// Evaluates replies for one request, and holds room for them as long as it lives.
+/// Builds the response to one request, and holds its memory charge until dropped.
 pub struct ReplyBuilder<'a, B> {
     member: &'a ServerContext<B>,
     view: ReadView<B>,
     held: ReplyPermit<'a>,
-    /// The revision of the write that is answered, if it is one.
+    /// The revision of the write being responded to; `None` for a read.
     applied: Option<i64>,
     held_bytes: usize,
-    /// Read since others last had their turn, apart from the steps of a range.
+    /// Bytes read since the last yield, not counting the intermediate steps of a range.
     turn_bytes: usize,
     chunks: Option<AcceptsChunks>,
     lists: EncodedLists,
 }
 
 impl<'a, B: Backend> ReplyBuilder<'a, B> {
-    /// A replier over the present store. With `chunks`, a large reply is whole only through [`Self::respond`].
+    /// Creates a builder over the current store view. With `chunks`, a large response is complete only after
+    /// [`Self::respond`].
     #[must_use]
     pub fn new(member: &'a ServerContext<B>, chunks: Option<AcceptsChunks>) -> Self {
         let (view, held) = (member.store().view(), member.reply_budget().enter());
         Self { member, view, held, applied: None, held_bytes: 0, turn_bytes: 0, chunks, lists: EncodedLists::default() }
     }
 
-    /// The same for the response to a write that took effect at `revision`.
+    /// Marks this as the response to a write that was applied at `revision`.
     #[must_use]
     pub const fn after_write(mut self, revision: i64) -> Self {
         self.applied = Some(revision);
         self
     }
 
-    /// A response that keeps its room until its client has taken it.
+    /// Finishes the response, which keeps its memory charge until the client has read it.
     ///
     /// # Errors
-    /// It is too long for any message.
+    /// The response exceeds the maximum gRPC message size.
     pub fn respond<T: HasLists>(self, mut message: T) -> Result<Response<T>, Status> {
         let chunked = self.lists.finish(&mut message)?;
         let mut response = Response::new(message);
@@ -98,13 +100,12 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
         Ok(response)
     }
 
-    /// The view it reads through.
     #[must_use]
     pub const fn view(&self) -> &ReadView<B> {
         &self.view
     }
 
-    /// Runs a range to its end.
+    /// Runs a range read to completion.
     async fn range(&mut self, mut read: RangeRead) -> Result<RangeReply, Status> {
         add(&self.member.store().stats().ranges, 1);
         let before = self.held_bytes;
@@ -127,14 +128,14 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
         }
     }
 
-    /// Takes what was read out of the reply and encodes it, if the reply goes in pieces.
+    /// Moves the key-values read so far out of the reply and encodes them, if the response is chunked.
     fn encode_if_large(&mut self, list: List, take: impl FnOnce() -> Vec<KeyValue>) {
         if self.chunks.is_some() && LEAST_BYTES <= self.held_bytes {
             self.lists.extend(list, &take().into_iter().map(key_value).collect::<Vec<_>>());
         }
     }
 
-    /// Lets others have their turn once enough was read.
+    /// Counts `bytes` as read, and yields once a full batch has been read.
     async fn spend(&mut self, bytes: usize) {
         self.turn_bytes += bytes;
         if STEP_BYTES <= self.turn_bytes {
@@ -149,7 +150,7 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
         grown.map_err(|why| self.member.reply_budget().refuse(why, self.applied))
     }
 
-    /// A range at its point, as part of a transaction: its header has only a revision.
+    /// Evaluates a range of a transaction at its read point. The response header has only a revision.
     async fn range_at(&mut self, at: &RangeAt) -> Result<pb::RangeResponse, Status> {
         let read = RangeRead::new(&at.request, &at.point).map_err(|why| status::status(status::rejected(why)))?;
         let mut response = range_response(self.range(read).await?);
@@ -158,16 +159,16 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
         Ok(response)
     }
 
-    /// A put, alone or in a transaction.
+    /// Builds the response to a put, standalone or in a transaction.
     ///
     /// # Errors
-    /// The machine failed, or the previous value does not fit into the memory budget.
+    /// A fatal local error, or the previous value exceeds the memory budget.
     pub async fn put(&mut self, reply: &PutReply) -> Result<pb::PutResponse, Status> {
         let prev_kv = self.previous(List::Replaced, reply.prev.as_slice()).await?.pop();
         Ok(pb::PutResponse { header: revision_header(reply.revision), prev_kv })
     }
 
-    /// The row that a command replaced. It is missing only if a compaction lost its patience with this very reply.
+    /// Reads the row that a command replaced. It is missing only if a compaction timed out waiting for this response.
     fn prev(&self, at: Revision) -> Result<KeyValue, Status> {
         self.view.row(at).map_err(|fault| {
             let is_swept = at <= Revision::end_of(self.view.swept());
@@ -175,7 +176,7 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
         })
     }
 
-    /// The rows that a command replaced, as far as they are not encoded already.
+    /// Reads the rows that a command replaced, and returns those that were not already encoded into chunks.
     async fn previous(&mut self, list: List, rows: &[Revision]) -> Result<Vec<mvccpb::KeyValue>, Status> {
         let mut kvs = Vec::new();
         for row in rows {
@@ -193,19 +194,19 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
         Ok(kvs.into_iter().map(key_value).collect())
     }
 
-    /// A range delete.
+    /// Builds the response to a range delete.
     ///
     /// # Errors
-    /// The machine failed.
+    /// A fatal local error, or the response exceeds the memory budget.
     pub async fn delete_range(&mut self, reply: &DeleteRangeReply) -> Result<pb::DeleteRangeResponse, Status> {
         let prev_kvs = self.previous(List::Deleted, &reply.prev).await?;
         Ok(pb::DeleteRangeResponse { header: revision_header(reply.revision), deleted: reply.deleted, prev_kvs })
     }
 
-    /// A transaction, with those inside it.
+    /// Builds the response to a transaction, including nested transactions.
     ///
     /// # Errors
-    /// The machine failed.
+    /// A fatal local error, or the response exceeds the memory budget.
     pub async fn txn(&mut self, reply: &TxnReply) -> Result<pb::TxnResponse, Status> {
         let mut responses = Vec::with_capacity(reply.responses.len());
         for op in &reply.responses {
@@ -228,10 +229,11 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
 }
 
 impl<B: Backend> ServerContext<B> {
-    /// Answers a range that was checked, and counts it. The replier holds the room of what it answers. `chunks` as in [`ReplyBuilder::new`].
+    /// Serves a validated range request and records its metrics. The returned builder holds the response's memory
+    /// charge. For `chunks`, see [`ReplyBuilder::new`].
     ///
     /// # Errors
-    /// No leader in time, no right to these keys, a revision that is not there, or the machine failed.
+    /// No leader within the timeout, permission denied, an unavailable revision, or a fatal local error.
     pub async fn range(
         &self,
         caller: &Caller,
@@ -246,7 +248,8 @@ impl<B: Backend> ServerContext<B> {
         answered
     }
 
-    /// Waits until a read may begin: for the log, or, if it is serializable, only for a store that is being installed.
+    /// Waits until a read may start. A linearizable read waits for ReadIndex; a serializable read waits only for a
+    /// snapshot installation in progress.
     pub(crate) async fn until_readable(&self, caller: &Caller, is_serializable: bool) -> Result<Option<Pin>, Status> {
         if is_serializable {
             return Ok(Some(self.store().pin_installed().await));
@@ -281,7 +284,7 @@ impl<B: Backend> ServerContext<B> {
     }
 }
 
-/// A range's result; the header has only its revision.
+/// Converts a range result to its protobuf form. The header has only a revision.
 #[must_use]
 pub fn range_response(reply: RangeReply) -> pb::RangeResponse {
     pb::RangeResponse {

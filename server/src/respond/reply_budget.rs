@@ -1,8 +1,8 @@
 //! Admission of responses against their share of the memory budget.
 //!
-//! A response is in memory whole until its client has read it, and its size is known only once it is built. So it is
-//! charged as it grows. If several large ones grew together, they could fill the share and wait for each other:
-//! once a quarter of the share is in use, only one large response grows at a time.
+//! A response stays in memory in full until its client has read it, and its size is known only once it is built, so it
+//! is charged as it grows. Several large responses growing together could fill the share and deadlock. Therefore, once
+//! a quarter of the share is in use, only one large response grows at a time.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -19,7 +19,7 @@ const UNCHARGED_BYTES_MAX: usize = 2 << 10;
 /// A response up to this size may use the part of the share that large ones must leave free.
 const SMALL_BYTES_MAX: usize = 128 << 10;
 
-/// The responses' share of one member. Clones share it.
+/// A member's memory share for responses. Clones refer to the same share.
 #[derive(Clone, Debug)]
 pub struct ReplyBudget {
     memory: MemoryBudget,
@@ -38,8 +38,8 @@ pub struct ReplyPermit<'a> {
     growing: Option<OwnedSemaphorePermit>,
 }
 
-/// In the extensions of a response: a charge that the transport holds until the last byte is sent. A stream sets it
-/// when it has built its last message.
+/// Response extension: a charge that the transport holds until the last byte is sent. A stream sets it when it has
+/// built its last message.
 pub type SharedPermit = Arc<OnceLock<Charge>>;
 
 /// Why a response cannot be built.
@@ -59,7 +59,7 @@ impl ReplyBudget {
         Self { memory, growing: Arc::new(Semaphore::new(1)), waiting: Arc::new(waiting), timeout }
     }
 
-    /// What all responses hold together.
+    /// The total bytes charged for all responses.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
         self.memory.used(Consumer::Responses)
@@ -71,13 +71,13 @@ impl ReplyBudget {
         self.memory.limit(Consumer::Responses) / 2 < self.held_bytes()
     }
 
-    /// A response that holds nothing yet.
+    /// Returns a permit for a new response, with nothing charged yet.
     #[must_use]
     pub const fn enter(&self) -> ReplyPermit<'_> {
         ReplyPermit { budget: self, charge: None, growing: None }
     }
 
-    /// A response to a read, charged for as long as its encoded form is held.
+    /// Builds the response to a read, charged for as long as its encoded form is held.
     ///
     /// # Errors
     /// As [`ReplyPermit::grow_to`].
@@ -101,7 +101,7 @@ impl ReplyBudget {
     pub fn refuse(&self, why: BudgetExhausted, applied: Option<i64>) -> Status {
         let busy = overload::over_budget(&self.memory, Consumer::Responses);
         match (why, applied) {
-            // Neither `too many requests` nor ResourceExhausted: clients take both to mean that nothing was written.
+            // Neither `too many requests` nor ResourceExhausted: clients assume after both that nothing was written.
             (_, Some(revision)) => Status::unknown(format!(
                 "etcdserver: the request was applied at revision {revision}, but its response does not fit into the \
                  member's --memory-budget; do not retry it, read the result instead"
@@ -116,7 +116,7 @@ impl ReplyBudget {
 }
 
 impl ReplyPermit<'_> {
-    /// The charge that goes with the response; `None` if it is small.
+    /// The charge to attach to the response; `None` if the response is small.
     #[must_use]
     pub fn into_charge(self) -> Option<Charge> {
         self.charge
@@ -127,10 +127,10 @@ impl ReplyPermit<'_> {
         self.growing = None;
     }
 
-    /// Charges what the response has grown to.
+    /// Grows the charge to a total of `bytes`.
     ///
     /// # Errors
-    /// At once if the response is too large or too many others wait, otherwise after the timeout.
+    /// Fails immediately if the response is too large or too many others are waiting, and otherwise after the timeout.
     pub async fn grow_to(&mut self, bytes: usize) -> Result<(), BudgetExhausted> {
         if bytes <= self.charge.as_ref().map_or(UNCHARGED_BYTES_MAX, Charge::bytes) {
             return Ok(());
@@ -152,7 +152,7 @@ impl ReplyPermit<'_> {
         if is_alone && charge.try_grow(more, priority) {
             return Ok(());
         }
-        // The growing response always may wait. It is the one that the others wait for.
+        // The response that holds `growing` may always wait, because all others are waiting for it.
         let uncharged = if growing.is_some() { 0 } else { u32::try_from(more >> 10).unwrap_or(u32::MAX) };
         let _waiting = budget.waiting.try_acquire_many(uncharged).map_err(|_| BudgetExhausted::Busy)?;
         let wait = async {

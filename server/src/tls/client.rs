@@ -1,4 +1,4 @@
-//! TLS of whoever is the client of a cluster.
+//! TLS configuration for clients of a cluster.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,10 +11,10 @@ use super::files::{self, Unusable};
 use super::verify::Verifier;
 use crate::config::tls::{KeyFiles, PortTls, Protocol};
 
-/// Shows `identity`, and takes servers that `trusted` has signed, or else an authority of the system.
+/// Builds a config that presents `identity`, and verifies servers against `trusted` or else the system CAs.
 ///
 /// # Errors
-/// A file cannot be used.
+/// A certificate or key file cannot be loaded.
 pub fn config(
     identity: Option<&KeyFiles>,
     trusted: Option<&Path>,

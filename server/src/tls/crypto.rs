@@ -1,4 +1,4 @@
-//! The algorithms of TLS: ring's, plus signing keys that etcd uses and ring does not load.
+//! The TLS crypto provider: ring's algorithms, plus signing keys that etcd uses and ring does not load.
 //!
 //! These are P-521, which etcd generates for `--peer-auto-tls`, and RSA keys of unusual sizes or exponents.
 
@@ -20,7 +20,7 @@ use super::key_exchange::X25519MlKem768;
 use super::x509::signature::{Algorithm, Hash, RSA_BYTES_MIN, sign_rsa};
 use crate::config::tls::Protocol;
 
-/// Ciphers in the order in which they are wanted: processors have AES built in.
+/// Cipher suites in order of preference. AES comes first because CPUs accelerate it.
 const CIPHER_SUITES: &[SupportedCipherSuite] = &[
     cipher_suite::TLS13_AES_128_GCM_SHA256,
     cipher_suite::TLS13_AES_256_GCM_SHA384,
@@ -47,7 +47,7 @@ pub(super) const SCHEMES: [(SignatureScheme, Algorithm); 10] = [
     (SignatureScheme::RSA_PKCS1_SHA512, Algorithm::RsaPkcs1(Hash::Sha512)),
 ];
 
-/// What TLS is made of, as far as it was asked for.
+/// Builds the crypto provider with the configured cipher suites.
 pub fn provider(protocol: &Protocol) -> Arc<CryptoProvider> {
     let is_asked = |suite: &&SupportedCipherSuite| match (&protocol.cipher_suites, suite.tls13()) {
         (Some(asked), None) => asked.iter().any(|name| Some(*name) == suite.suite().as_str()),
@@ -63,15 +63,15 @@ pub fn provider(protocol: &Protocol) -> Arc<CryptoProvider> {
     })
 }
 
-/// The versions that were asked for.
+/// The enabled TLS versions.
 pub fn versions(protocol: &Protocol) -> Vec<&'static SupportedProtocolVersion> {
-    // Ciphers of which none is left leave TLS 1.2 out.
+    // An empty cipher suite list disables TLS 1.2.
     let has_suites = protocol.cipher_suites.as_ref().is_none_or(|asked| !asked.is_empty());
     let tls12 = (protocol.has_tls12 && has_suites).then_some(&version::TLS12);
     protocol.has_tls13.then_some(&version::TLS13).into_iter().chain(tls12).collect()
 }
 
-/// The system's randomness, and keys of all kinds.
+/// Provides OS randomness and loads every supported key type.
 #[derive(Debug)]
 struct System;
 
@@ -87,12 +87,12 @@ impl KeyProvider for System {
     }
 }
 
-/// A key that signs.
+/// Loads a signing key of any supported type.
 pub(super) fn signing_key(key: &PrivateKeyDer<'_>) -> Result<Arc<dyn SigningKey>, Error> {
     sign::any_supported_type(key).or_else(|error| P521Key::read(key).or_else(|| RsaKey::read(key)).ok_or(error))
 }
 
-/// A key on P-521.
+/// An ECDSA key on P-521.
 #[derive(Clone)]
 struct P521Key(Arc<p521::ecdsa::SigningKey>);
 
@@ -141,7 +141,7 @@ impl Signer for P521Key {
     }
 }
 
-/// An RSA key that ring does not load, with the scheme in which it signs.
+/// An RSA key that ring does not load, with its signature scheme.
 #[derive(Clone)]
 struct RsaKey {
     key: Arc<rsa::PrivateKey>,

@@ -1,4 +1,4 @@
-//! Handshake errors in plain words. rustls prints most of its errors as Rust values.
+//! Human-readable handshake errors. rustls prints most of its errors in `Debug` form.
 
 use std::io;
 
@@ -6,7 +6,7 @@ use rustls::pki_types::UnixTime;
 use rustls::{AlertDescription, CertificateError, Error, InvalidMessage};
 use x509_parser::time::ASN1Time;
 
-/// The text of an error, which may come from a TLS stream.
+/// Formats an I/O error, which may wrap a TLS error.
 pub fn describe(error: &io::Error) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
         Some(Error::InvalidCertificate(error)) => format!("invalid peer certificate: {}", certificate(error)),
@@ -18,7 +18,7 @@ pub fn describe(error: &io::Error) -> String {
     }
 }
 
-/// Go's text for a handshake that failed at a server. Scripts and alerts match on these.
+/// Go's message for a failed server-side handshake. Scripts and alerts match on these.
 #[must_use]
 pub fn as_in_go(error: &io::Error) -> Option<String> {
     let unverified = "tls: failed to verify certificate: x509:";
@@ -56,7 +56,7 @@ const fn alert_in_go(description: AlertDescription) -> Option<&'static str> {
     })
 }
 
-/// Replaces an error with its description.
+/// Replaces an error's message with its description, keeping its kind.
 pub fn described(error: io::Error) -> io::Error {
     io::Error::new(error.kind(), describe(&error))
 }

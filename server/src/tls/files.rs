@@ -1,6 +1,10 @@
-//! Certificates, keys and revocation lists as people have them: chains in any order, text around the blocks, keys in any of three forms, and what editors on Windows make of all that.
+//! Loads certificates, keys and certificate revocation lists (CRLs) from files.
 //!
-//! Invariant: what cannot be used is refused by file and cause, with the next step. Nothing is read past: a damaged block is an error, not one block less.
+//! It accepts chains in any order, text around the PEM blocks, three key formats, and the encodings and line endings of
+//! Windows editors.
+//!
+//! Invariant: an unusable file is rejected with its path, the cause and a hint. Nothing is skipped: a corrupt block is
+//! an error.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,13 +21,13 @@ use super::crypto;
 use super::x509::certificate::Certificate;
 use crate::config::tls::KeyFiles;
 
-/// A file that cannot be used.
+/// A TLS file that cannot be used.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("{}: {cause}", path.display())]
 pub struct Unusable {
     path: PathBuf,
     cause: String,
-    /// What to do about it.
+    /// The suggested remedy.
     pub hint: String,
 }
 
@@ -44,24 +48,24 @@ impl Unusable {
     }
 }
 
-/// When a certificate ends.
+/// The expiry time of a certificate.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub struct CertificateEnd {
     pub file: String,
     pub subject: String,
     pub serial: String,
-    /// Seconds since 1970.
+    /// Unix time in seconds.
     pub at: i64,
 }
 
-/// A certificate with its key, and how long it lasts.
+/// A certificate chain with its key and expiry times.
 #[derive(Debug)]
 pub struct Identity {
     pub certified: Arc<CertifiedKey>,
     pub ends: Vec<CertificateEnd>,
 }
 
-/// The text of a file without what editors add. Comments may be in any encoding.
+/// Reads a file as text, handling byte order marks, UTF-16 and line endings. Comments may be in any encoding.
 fn text(path: &Path) -> Result<String, Unusable> {
     let bytes = fs::read(path).map_err(|error| Unusable::system(path, &error))?;
     let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
@@ -74,11 +78,11 @@ fn text(path: &Path) -> Result<String, Unusable> {
         [0xEF, 0xBB, 0xBF, rest @ ..] => String::from_utf8_lossy(rest).into_owned(),
         all => String::from_utf8_lossy(all).into_owned(),
     };
-    // Some programs end lines with this alone.
+    // Some programs end lines with a bare CR.
     Ok(text.replace('\r', "\n"))
 }
 
-/// The lines of the blocks with one of these names, and nothing around them.
+/// Extracts the PEM blocks with one of the given labels, without any surrounding text.
 fn only(text: &str, names: &[&str]) -> String {
     let (mut kept, mut is_inside) = (String::new(), false);
     for line in text.lines().map(str::trim) {
@@ -94,7 +98,7 @@ fn only(text: &str, names: &[&str]) -> String {
     kept
 }
 
-/// The blocks with one of these names, decoded.
+/// Decodes the PEM blocks with one of the given labels.
 fn blocks(path: &Path, text: &str, names: &[&str]) -> Result<Vec<(SectionKind, Vec<u8>)>, Unusable> {
     let kept = only(text, names);
     let read: Result<Vec<_>, pem::Error> = <(SectionKind, Vec<u8>)>::pem_slice_iter(kept.as_bytes()).collect();
@@ -108,13 +112,13 @@ fn blocks(path: &Path, text: &str, names: &[&str]) -> Result<Vec<(SectionKind, V
     })
 }
 
-/// What to do with a file without a block that is wanted.
+/// The error for a file that lacks the expected PEM block.
 fn missing(path: &Path, text: &str, wanted: &str) -> Unusable {
     let cause = format!("there is no {wanted} in it");
     let shown = path.display();
     let hint = if text.contains("-----BEGIN ") {
         let names = text.lines().filter_map(|line| line.trim().strip_prefix("-----BEGIN ")?.strip_suffix("-----"));
-        // Nothing else of a file is to come into the log: it may hold a key.
+        // Only labels may reach the log: the file may contain a key.
         let is_name =
             |name: &&str| name.len() < 40 && name.chars().all(|letter| letter.is_ascii_uppercase() || letter == ' ');
         let found: BTreeSet<&str> = names.filter(is_name).collect();
@@ -130,7 +134,7 @@ fn missing(path: &Path, text: &str, wanted: &str) -> Unusable {
     Unusable::new(path, cause, hint)
 }
 
-/// Every certificate in a file; there is at least one.
+/// Loads all certificates in a file. Fails if there are none.
 pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Unusable> {
     let text = text(path)?;
     let blocks = blocks(path, &text, &["CERTIFICATE"])?;
@@ -149,7 +153,7 @@ pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
     Ok(certificates)
 }
 
-/// Parses a certificate of the file at `path` that is trusted or is our own. etcd does not start either if this fails.
+/// Parses a trusted certificate, or our own, from the file at `path`. etcd also refuses to start if this fails.
 pub(super) fn parse(path: &Path, certificate: &CertificateDer<'_>) -> Result<Certificate, Unusable> {
     Certificate::parse(certificate).map_err(|error| {
         let subject = parsed(certificate).map(|parsed| parsed.subject().to_string()).unwrap_or_default();
@@ -157,12 +161,12 @@ pub(super) fn parse(path: &Path, certificate: &CertificateDer<'_>) -> Result<Cer
     })
 }
 
-/// A lenient parse for display and for ordering our own chain. No verdict depends on it.
+/// A lenient parse for display and for ordering our own chain. Verification never depends on it.
 pub fn parsed<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
     X509Certificate::from_der(certificate).ok().map(|(_, parsed)| parsed)
 }
 
-/// When each certificate of a file ends.
+/// The expiry time of each certificate in a file.
 pub(super) fn ends(path: &Path, certificates: &[CertificateDer<'_>]) -> Vec<CertificateEnd> {
     let end = |certificate| {
         let parsed = parsed(certificate)?;
@@ -176,7 +180,7 @@ pub(super) fn ends(path: &Path, certificates: &[CertificateDer<'_>]) -> Vec<Cert
     certificates.iter().filter_map(end).collect()
 }
 
-/// The key in a file.
+/// Loads the first private key in a file.
 fn key(path: &Path) -> Result<Arc<dyn SigningKey>, Unusable> {
     let text = text(path)?;
     if text.lines().any(|line| line.contains("ENCRYPTED") && (line.contains("BEGIN") || line.contains("Proc-Type"))) {
@@ -193,7 +197,7 @@ fn key(path: &Path) -> Result<Arc<dyn SigningKey>, Unusable> {
     })
 }
 
-/// Reads a certificate and its key. They may stand in one file.
+/// Loads a certificate chain and its key, which may be in the same file.
 pub fn identity(files: &KeyFiles) -> Result<Identity, Unusable> {
     let chain = certificates(&files.certificate)?;
     let key = key(&files.key)?;
@@ -226,7 +230,7 @@ fn now() -> ASN1Time {
     ASN1Time::from_timestamp(seconds).unwrap_or_else(|_| ASN1Time::now())
 }
 
-/// A chain as others want it: the certificate at `own`, and behind each one that of who signed it.
+/// Orders a chain as TLS peers expect: the leaf at `leaf_index` first, and each certificate followed by its issuer.
 fn in_order(mut rest: Vec<CertificateDer<'static>>, own: usize) -> Vec<CertificateDer<'static>> {
     let mut chain = vec![rest.remove(own)];
     loop {
@@ -236,17 +240,17 @@ fn in_order(mut rest: Vec<CertificateDer<'static>>, own: usize) -> Vec<Certifica
         let Some(next) = rest.iter().position(is_issuer) else { break };
         chain.push(rest.remove(next));
     }
-    // What leads to another authority stays behind.
+    // Certificates that lead to another CA go last.
     chain.extend(rest);
     chain
 }
 
-/// A serial number without the zeros in front, which stand for its sign.
+/// Strips the leading zeros of a serial number, which only encode its sign.
 fn serial(bytes: &[u8]) -> Vec<u8> {
     bytes.iter().copied().skip_while(|byte| *byte == 0).collect()
 }
 
-/// The serial numbers in a revocation list: DER, which is all that etcd takes, or any number of PEM blocks.
+/// Loads the serial numbers of a CRL file: DER, the only format that etcd accepts, or any number of PEM blocks.
 pub(super) fn revoked(path: &Path) -> Result<BTreeSet<Vec<u8>>, Unusable> {
     let bytes = fs::read(path).map_err(|error| Unusable::system(path, &error))?;
     let mut lists = vec![bytes];

@@ -14,7 +14,7 @@ const INVALID_SHARE: Error = Error::PeerMisbehaved(PeerMisbehaved::InvalidKeySha
 #[derive(Debug)]
 pub(super) struct X25519MlKem768;
 
-/// The client's side, between its hello and the server's.
+/// Client-side state between the ClientHello and the ServerHello.
 struct Started {
     ml_kem: DecapsulationKey768,
     x25519: Box<dyn ActiveKeyExchange>,

@@ -1,7 +1,11 @@
-//! The TLS building blocks that members and tools share. Handshakes run in the code that owns the sockets.
+//! TLS building blocks shared by the server and the tools. Handshakes run in the code that owns the sockets.
 //!
-//! Reading order: [`files`] (loading certificates and keys), [`verify`] (which certificates are accepted), [`x509`]
-//! (chain verification), [`crypto`] and `key_exchange` (algorithms), [`client`], [`error`].
+//! - [`files`]: loading certificates and keys
+//! - [`verify`]: which certificates are accepted
+//! - [`x509`]: chain verification
+//! - [`crypto`], `key_exchange`: algorithms
+//! - [`client`]: client configuration
+//! - [`error`]: error messages
 
 pub mod client;
 pub mod crypto;

@@ -26,10 +26,10 @@ use crate::config::tls::{Allowed, PortTls};
 /// Verifies the certificates of clients and of servers.
 #[derive(Debug)]
 pub struct Verifier {
-    /// Skips verification, as generated certificates require.
+    /// Skips verification, which auto-generated certificates require.
     takes_any: bool,
     roots: Vec<Certificate>,
-    /// The subjects of `roots`, by which clients choose a certificate.
+    /// The subjects of `roots`, sent as hints for the client's choice of certificate.
     names: Vec<DistinguishedName>,
     allowed: Allowed,
     revoked: BTreeSet<Vec<u8>>,
@@ -67,7 +67,7 @@ impl fmt::Display for WrongHost {
     }
 }
 
-/// The other side did not prove that it holds the key of its certificate.
+/// The peer did not prove that it holds the key of its certificate.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot verify the handshake signature: {0}")]
 struct HandshakeSignature(SignatureError);
@@ -84,7 +84,7 @@ impl Verifier {
         }
     }
 
-    /// Builds the verifier for a port's flags. Also returns when the trusted certificates expire.
+    /// Builds the verifier for a port's TLS config. Also returns the expiry times of the trusted certificates.
     pub fn new(asked: &PortTls) -> Result<(Self, Vec<CertificateEnd>), Unusable> {
         let (roots, ends): (Vec<_>, _) = match &asked.trusted {
             Some(path) => {
@@ -136,7 +136,7 @@ impl Verifier {
     }
 }
 
-/// Uses rustls's own variant where that selects a more specific alert for the other side.
+/// Converts a chain error, using rustls's own variant where that sends the peer a more specific alert.
 fn refusal(error: ChainError, time: UnixTime) -> Error {
     let unix = |seconds| UnixTime::since_unix_epoch(Duration::from_secs(u64::try_from(seconds).unwrap_or(0)));
     match error {
@@ -151,7 +151,7 @@ fn other(error: impl std::error::Error + Send + Sync + 'static) -> Error {
     CertificateError::Other(OtherError(Arc::new(error))).into()
 }
 
-/// Verifies the other side's signature over the handshake.
+/// Verifies the peer's handshake signature.
 fn verify_handshake(
     message: &[u8],
     certificate: &CertificateDer<'_>,

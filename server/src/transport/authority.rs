@@ -24,11 +24,11 @@ const HEADERS: u8 = 1;
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
 const PRIORITY_BYTES: usize = 5;
-/// The place of `:authority` in HPACK's static table.
+/// The index of `:authority` in HPACK's static table.
 const AUTHORITY_INDEX: usize = 1;
 const HUFFMAN: u8 = 0x80;
 
-/// The reading half of a socket, with invalid authorities replaced.
+/// The read half of a socket, with invalid authorities replaced.
 pub(super) struct AnyAuthority<S> {
     socket: S,
     filter: Filter,
@@ -75,7 +75,7 @@ enum State {
     Off,
 }
 
-/// Holds back at most one incomplete frame.
+/// Buffers at most one incomplete frame.
 #[derive(Default)]
 struct Filter {
     state: State,
@@ -122,7 +122,8 @@ impl Filter {
     }
 }
 
-/// A HEADERS frame with its invalid authority replaced. `None` leaves the frame to h2, also if it is malformed.
+/// Returns a HEADERS frame with its invalid authority replaced. `None` passes the frame to h2 unchanged, even if it is
+/// malformed.
 fn with_valid_authority(frame: &[u8]) -> Option<Vec<u8>> {
     let flags = frame[4];
     let (mut start, mut end) = (FRAME_HEAD_BYTES, frame.len());
@@ -137,7 +138,7 @@ fn with_valid_authority(frame: &[u8]) -> Option<Vec<u8>> {
     if value.is_empty() || Authority::try_from(value.as_slice()).is_ok() {
         return None;
     }
-    // No character has a shorter code, so the frame never grows.
+    // No character has a shorter Huffman code than `a`, so the frame never grows.
     let mut encoded = Vec::new();
     httlib_huffman::encode(&vec![b'a'; value.len()], &mut encoded).ok()?;
     let mut replaced = [&frame[..place.start], &huffman_length(encoded.len()), &encoded, &frame[place.end..]].concat();
@@ -166,7 +167,7 @@ struct Block<'a> {
 }
 
 impl Block<'_> {
-    /// The place and the decoded value of a literal `:authority` (RFC 7541, section 6).
+    /// The byte range and decoded value of a literal `:authority` (RFC 7541, section 6).
     fn authority(mut self) -> Option<(Range<usize>, Vec<u8>)> {
         loop {
             let (mask, is_literal) = match self.bytes.get(self.position)? {

@@ -1,4 +1,4 @@
-//! This member as the gRPC client of a server outside its cluster.
+//! The member's gRPC client channel to a server outside its cluster.
 
 use std::error::Error;
 use std::io;
@@ -19,14 +19,13 @@ use super::dialer::{connect, host};
 use super::resolver::Names;
 use super::sockets::Connection;
 
-/// gRPC's clients never ping more often, and servers send away those that do.
+/// gRPC clients never ping more often than this, and servers disconnect those that do.
 const PING_PAUSE_LEAST: Duration = Duration::from_secs(10);
-/// For a connection, if nothing else is said.
 const DIAL: Duration = Duration::from_secs(20);
 
-/// A channel that connects when it is used, and again after a failure.
+/// Creates a channel that connects lazily, and reconnects after a failure.
 pub(crate) fn channel(url: &Url, tls: Option<ClientConfig>, timeouts: Timeouts) -> Channel {
-    // Only for the head of requests, where a socket's path cannot stand.
+    // Used only for the request's `:authority`, where a socket path is not valid.
     let named = url.host_port().and_then(|_| Endpoint::from_shared(format!("http://{}", url.authority())).ok());
     let dial = timeouts.dial.unwrap_or(DIAL);
     let mut endpoint = named.unwrap_or_else(|| Endpoint::from_static("http://localhost")).connect_timeout(dial);
@@ -60,7 +59,7 @@ async fn open(
     Ok(TokioIo::new(Connection::Tls(Box::new(tls.connect(name, plain).await.map_err(described)?.into()))))
 }
 
-/// Why a call failed. Of a failure on the way, the status itself only says that it is one.
+/// The root cause of a failed call. For a transport failure, the status itself has only a generic message.
 pub(crate) fn cause(status: &Status) -> String {
     let deepest = std::iter::successors(status.source(), |&error| error.source()).last();
     deepest.map_or_else(|| status.message().to_owned(), ToString::to_string)

@@ -1,4 +1,4 @@
-//! The body of a gRPC answer whose message is encoded already, in one piece or in many.
+//! The body of a gRPC response whose message is already encoded, in one or more chunks.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -11,10 +11,10 @@ use detcd_server::respond::encoded::{EncodedFrames, EncodedStream};
 use http_body::Frame;
 use tonic::Status;
 
-/// After a longer piece others have their turn.
+/// The task yields after sending a larger chunk.
 const SMALL_BYTES_MAX: usize = 4096;
 
-/// Sends the pieces that a response carries in place of its message.
+/// Replaces a response's body with the chunks or frames in its extensions, if it has any.
 pub(crate) fn in_pieces(mut response: Response<Body>) -> Response<Body> {
     if let Some(frames) = response.extensions_mut().remove::<EncodedStream>().and_then(|stream| stream.take()) {
         return response.map(|_| Body::new(StreamedBody(Some(frames))));
@@ -23,12 +23,12 @@ pub(crate) fn in_pieces(mut response: Response<Body>) -> Response<Body> {
     response.map(|_| body_of(std::iter::from_fn(move || pieces.next())))
 }
 
-/// These pieces, and then the status OK.
+/// A body that sends `chunks`, followed by an OK status.
 pub(super) fn body_of(pieces: impl Iterator<Item = Result<Bytes, Status>> + Send + Unpin + 'static) -> Body {
     Body::new(ChunkedBody { pieces, rests: false, has_ended: false })
 }
 
-/// The frames of a stream, and then its status. `None` after that.
+/// Sends the frames of a stream, followed by its status. Holds `None` afterwards.
 struct StreamedBody(Option<EncodedFrames>);
 
 impl HttpBody for StreamedBody {
@@ -54,7 +54,7 @@ impl HttpBody for StreamedBody {
 
 struct ChunkedBody<I> {
     pieces: I,
-    /// Others have their turn before the next piece.
+    /// Whether to yield before the next chunk.
     rests: bool,
     has_ended: bool,
 }

@@ -1,6 +1,8 @@
-//! Messages of gRPC that come packed by gzip: unpacked before a service sees them, and its answers packed in turn, as gRPC's Go server does.
+//! gzip for gRPC messages. As in grpc-go, a compressed request is decompressed before the service sees it, and its
+//! responses are compressed.
 //!
-//! Bounds: packed or not, no message is larger than others may be; and no step works on more than [`STEP`] bytes, so that a large message holds up nobody else.
+//! The message size limit applies both before and after decompression. Each step processes at most [`STEP`] bytes, so
+//! that a large message does not block other tasks.
 
 use std::io::{Read as _, Write as _};
 use std::pin::Pin;
@@ -19,11 +21,12 @@ use tonic::Status;
 
 const ENCODING: &str = "grpc-encoding";
 const GZIP: &[u8] = b"gzip";
-/// A byte that says whether the message is packed, and four for its length.
+/// A one-byte compression flag and a four-byte length.
 const PREFIX: usize = 5;
 const STEP: usize = 64 << 10;
 
-/// Whether a request uses gzip, and so its response. Removes the header, because the services get plain messages.
+/// Returns whether a request, and therefore its response, uses gzip. Removes the header, because services receive
+/// uncompressed messages.
 pub(crate) fn take_encoding(request: &mut Request<Body>) -> bool {
     let is_packed = header::find(request.headers(), ENCODING).is_some_and(|encoding| encoding.as_bytes() == GZIP);
     if is_packed {
@@ -37,34 +40,35 @@ pub(crate) fn unpack(body: Body, bytes_max: usize) -> Body {
     Body::new(Converted { body, by: Unpacking { waiting: BytesMut::new(), message: None, bytes_max } })
 }
 
-/// Compresses the messages of a response. That holds each one whole, so those above `bytes_max` stay uncompressed.
+/// Compresses the messages of a response. Compression buffers a whole message, so those above `bytes_max` stay
+/// uncompressed.
 pub(crate) fn pack(mut response: Response<Body>, bytes_max: usize) -> Response<Body> {
     response.headers_mut().insert(ENCODING, HeaderValue::from_static("gzip"));
     let by = Packing { waiting: Bytes::new(), prefix: BytesMut::new(), message: None, plain_left: 0, bytes_max };
     response.map(|body| Body::new(Converted { body, by }))
 }
 
-/// A body whose messages are packed or unpacked on their way.
+/// A body whose messages are compressed or decompressed as they pass through.
 struct Converted<C> {
     body: Body,
     by: C,
 }
 
-/// Packs or unpacks messages, step by step.
+/// Compresses or decompresses messages incrementally.
 trait Converter: Unpin {
-    /// Takes more of the body. Nothing is left of what came before.
+    /// Supplies more input. Called only after the previous input has been consumed.
     fn take(&mut self, data: Bytes);
 
-    /// One step; nothing if more has to come first.
+    /// Performs one step. Returns `None` if more input is needed.
     fn advance(&mut self) -> Result<Option<Step>, Status>;
 
-    /// What is left when the body ends: a part of a message. Who reads it says so.
+    /// Returns the incomplete message left at the end of the body. The reader reports the truncation.
     fn rest(&mut self) -> Bytes;
 }
 
-/// What a step came to.
+/// The result of one step.
 enum Step {
-    /// Others have their turn, then it goes on.
+    /// Yield, then continue.
     More,
     /// A message with its prefix.
     Done(Bytes),
@@ -101,11 +105,11 @@ impl<C: Converter> HttpBody for Converted<C> {
     }
 }
 
-/// For a body on its way in.
+/// Converts a request body.
 struct Unpacking {
-    /// What has come of the next message.
+    /// The bytes received so far of the next message.
     waiting: BytesMut,
-    /// The one that is being unpacked.
+    /// The message being decompressed.
     message: Option<(GzDecoder<Reader<Bytes>>, Vec<u8>)>,
     bytes_max: usize,
 }
@@ -165,14 +169,14 @@ fn with_prefix(flag: u8, message: &[u8]) -> Result<Bytes, Status> {
     Ok(out.freeze())
 }
 
-/// For a body on its way out.
+/// Converts a response body.
 struct Packing {
-    /// What was not looked at yet.
+    /// Input that has not been processed yet.
     waiting: Bytes,
     prefix: BytesMut,
-    /// The message that is being packed, and how much of it is still to come.
+    /// The message being compressed, and the number of its bytes still to come.
     message: Option<(GzEncoder<Vec<u8>>, usize)>,
-    /// What is still to come of a message that stays uncompressed.
+    /// The bytes still to come of a message that stays uncompressed.
     plain_left: usize,
     bytes_max: usize,
 }
@@ -199,7 +203,7 @@ impl Converter for Packing {
             let [_, length @ ..] = *prefix;
             let prefix = self.prefix.split().freeze();
             match u32::from_be_bytes(length) as usize {
-                // Packed, nothing would be more.
+                // Compression would only make an empty message larger.
                 0 => return Ok(Some(Step::Done(prefix))),
                 length if self.bytes_max < length => {
                     self.plain_left = length;
@@ -242,7 +246,7 @@ mod tests {
         encoder.finish().unwrap()
     }
 
-    /// A body that comes in pieces of this size.
+    /// A body that arrives in chunks of `size` bytes.
     fn body(bytes: &[u8], size: usize) -> Body {
         let pieces: Vec<Result<_, io::Error>> =
             bytes.chunks(size).map(|piece| Ok(Frame::data(Bytes::copy_from_slice(piece)))).collect();

@@ -1,6 +1,7 @@
-//! Who may connect: as many as leave descriptors for the log, snapshots and other members.
+//! Limits connections so that file descriptors remain for the WAL, snapshots and peers.
 //!
-//! Who finds no place waits, as with etcd: one of them here, so that it can be told, the others in the system's queue.
+//! As in etcd, connections over the limit wait. One is accepted and waits here, so that the condition can be logged;
+//! the rest wait in the kernel's listen backlog.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,20 +15,20 @@ use tokio::task::JoinSet;
 use crate::transport::sockets::{Accepted, Acceptor};
 use crate::transport::tls::PortTls;
 
-/// The same complaint is not repeated more often than that.
+/// The minimum time between two warnings for one port.
 const COMPLAINT: Duration = Duration::from_secs(30);
-/// After a connection could not be taken, for want of descriptors mostly.
+/// The delay after a failed accept, which is usually caused by running out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// The place of one connection. Dropped, it is free again.
+/// The slot of one connection. Released on drop.
 pub(crate) type Place = OwnedSemaphorePermit;
 
-/// What the listeners of one port share: places for connections, and TLS.
+/// State shared by the listeners of one port: connection slots and TLS.
 #[derive(Debug)]
 pub(crate) struct Places {
-    /// Whose port it is: `client` or `peer`.
+    /// The port's role: `client`, `peer` or `metrics`.
     pub(crate) port: &'static str,
-    /// For those of its URLs that are served with it.
+    /// Used for those of the port's URLs that serve TLS.
     pub(crate) tls: Arc<PortTls>,
     free: Arc<Semaphore>,
     all: usize,
@@ -42,7 +43,7 @@ impl Places {
         Arc::new(Self { port, tls, free, all, delayed: AtomicU64::new(0), complained: Mutex::default() })
     }
 
-    /// Connections that had to wait for a place.
+    /// The number of connections that had to wait for a slot.
     pub(crate) fn delayed(&self) -> u64 {
         self.delayed.load(Ordering::Relaxed)
     }
@@ -70,7 +71,7 @@ impl Places {
     }
 }
 
-/// A listening socket whose connections need places.
+/// A listening socket whose connections each need a slot.
 #[derive(Debug)]
 pub(crate) struct Listener {
     pub(crate) socket: Acceptor,
@@ -78,7 +79,8 @@ pub(crate) struct Listener {
 }
 
 impl Listener {
-    /// Runs `one` for each connection until `closing` ends. Those that are open then are returned, and nobody listens any more.
+    /// Spawns `one` for each connection until `closing` completes. Then stops listening, and returns the connections
+    /// that are still open.
     pub(crate) async fn serve<F>(
         self,
         closing: impl Future<Output = ()>,
@@ -89,7 +91,7 @@ impl Listener {
     {
         let mut connections = JoinSet::new();
         let mut closing = pin!(closing);
-        // Kept from one round to the next: it may hold a connection that waits for its place.
+        // Kept across iterations, because it may hold a connection that is waiting for a slot.
         let mut next = pin!(self.next());
         loop {
             tokio::select! {
@@ -104,12 +106,12 @@ impl Listener {
         }
     }
 
-    /// The next connection, however long there is no room for one.
+    /// Accepts the next connection and waits, without a timeout, for a free slot.
     async fn next(&self) -> (Accepted, Place) {
         let socket = loop {
             match self.socket.accept().await {
                 Ok(socket) => break socket,
-                // It is gone already.
+                // The client has already disconnected.
                 Err(error) if error.kind() == std::io::ErrorKind::ConnectionAborted => {}
                 Err(error) => {
                     if self.places.may_complain() {
@@ -133,7 +135,7 @@ impl Places {
 
 #[cfg(test)]
 impl Listener {
-    /// With more places than a test needs.
+    /// Has more slots than any test needs.
     pub(crate) fn of(socket: tokio::net::TcpListener) -> Self {
         Self { socket: socket.into(), places: Places::of(1 << 20) }
     }
@@ -177,7 +179,7 @@ mod tests {
         while places.delayed() == 0 {
             tokio::task::yield_now().await;
         }
-        // A connection that ends gives its place to the next in the queue, and that one to the last.
+        // Each closed connection frees a slot for the next one in the queue.
         open.remove(0);
         answered(&mut open[1]).await;
         open.remove(0);

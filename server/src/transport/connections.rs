@@ -1,4 +1,4 @@
-//! The sockets of clients: gRPC and HTTP/1 on one port, and everything of a connection in one task.
+//! Serves client connections: gRPC and HTTP/1 on one port, with a single task per connection.
 
 use std::convert::Infallible;
 use std::pin::{Pin, pin};
@@ -33,51 +33,54 @@ use crate::transport::takeover::Takeover;
 use crate::transport::unread_body;
 use crate::transport::write_buffer::BufferedSocket;
 
-/// For the head of an HTTP/1 request, and for the next one on a connection, as in etcd.
+/// Timeout for the headers of an HTTP/1 request, including the wait for the next request on a connection, as in etcd.
 const HEAD_PATIENCE: Duration = Duration::from_secs(5 * 60);
-/// Requests that were given up before they were looked at, which a connection may hold. hyper's default of 20 ends the connection, and all that goes on there with it, when a client gives up a
-/// few dozen requests together; etcd has no such bound.
+/// The most streams per connection that were reset before the server accepted them. With hyper's default of 20, a
+/// client that cancels a few dozen requests at once loses the connection and all its other streams. etcd has no such
+/// limit.
 const GIVEN_UP_MAX: usize = 4_096;
-/// Bytes of requests that a stream may have sent and nobody has read yet.
+/// The flow-control window of a stream: request bytes that were sent but not yet read.
 pub(super) const STREAM_WINDOW_BYTES: u32 = 128 << 10;
-/// The same of a connection; etcd's has no such bound besides those of its streams. The HTTP/2 library ends a connection whose unread small frames, each taken for up to 256 bytes, are more
-/// than half of this. Ten streams full of the smallest messages, of five bytes, are less, and forty full of usual ones: flow control holds those up before.
+/// The flow-control window of a connection. etcd has no limit beyond the stream windows.
+///
+/// h2 closes a connection whose unread small frames, each counted as up to 256 bytes, exceed half of this window. Ten
+/// streams full of the smallest (five-byte) messages stay below that, as do forty full of typical ones, so stream flow
+/// control applies first.
 const CONNECTION_WINDOW_BYTES: u32 = 128 << 20;
 
-/// With a request that came by TLS.
+/// Request extension: the request arrived over TLS.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Secured;
 
-/// What clients may speak on an address.
+/// The protocols served on an address.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Speaks {
-    /// gRPC, and HTTP beside it.
+    /// gRPC and HTTP.
     Both,
-    /// gRPC alone. Who begins with HTTP/1 is cut off, as by etcd.
+    /// gRPC only. As in etcd, a client that starts with HTTP/1 is disconnected.
     Grpc,
-    /// HTTP alone. Only by TLS can it be HTTP/2: in the clear that would be gRPC.
+    /// HTTP only. HTTP/2 requires TLS, because plaintext HTTP/2 would be gRPC.
     Http,
 }
 
-/// What holds for each connection.
+/// Settings that apply to each connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Rules {
-    /// What is spoken.
     pub(crate) speaks: Speaks,
-    /// Streams that may be open at once.
+    /// The limit on concurrent streams.
     pub(crate) streams_max: u32,
-    /// When a silent client is pinged, and given up.
+    /// When an idle client is pinged, and when it is disconnected.
     pub(crate) keepalive: Keepalive,
-    /// Whether a client is the user that its certificate names.
+    /// Whether a client is authenticated as the user that its certificate names.
     pub(crate) certificates_name_users: bool,
 }
 
-/// Who answers on an address.
+/// The request handlers of an address.
 #[derive(Clone)]
 pub(crate) struct Answering {
-    /// Requests of gRPC, if it is spoken.
+    /// Handles gRPC requests, if gRPC is served.
     pub(crate) grpc: Option<Arc<GrpcServices>>,
-    /// All others.
+    /// Handles all other requests.
     pub(crate) http: Router,
     /// Charged for incomplete HTTP/1 headers.
     pub(crate) memory: MemoryBudget,
@@ -97,21 +100,21 @@ impl Answering {
             }
             None => {
                 let mut http = self.http.clone();
-                // Boxed, or every request of gRPC would pay with a larger future.
+                // Boxed, so that gRPC requests do not pay for a larger future.
                 Either::Right(Box::pin(unread_body::answer(request, move |request| http.call(request))).map_ok(dated))
             }
         }
     }
 }
 
-/// etcd's answers of HTTP have a date, and those of gRPC have none.
+/// Adds a `Date` header. etcd's HTTP responses have one, and its gRPC responses do not.
 fn dated(mut response: Response<Body>) -> Response<Body> {
     let now = || HeaderValue::try_from(httpdate::fmt_http_date(SystemTime::now())).expect("letters and digits");
     response.headers_mut().entry(DATE).or_insert_with(now);
     response
 }
 
-/// Serves a listener until it is told to close, then lets connections come to their end.
+/// Serves a listener until shutdown is signalled, then waits for its connections to drain.
 pub(crate) async fn serve(listener: Listener, answering: Answering, rules: Rules, closed: watch::Receiver<bool>) {
     let answering = Answering { http: answering.http.with_state(()), ..answering };
     let until = until_closed(closed.clone());
@@ -120,13 +123,12 @@ pub(crate) async fn serve(listener: Listener, answering: Answering, rules: Rules
     while connections.join_next().await.is_some() {}
 }
 
-/// Waits until listeners are told to close.
+/// Waits for the signal to close the listeners.
 pub(crate) async fn until_closed(mut closed: watch::Receiver<bool>) {
-    // A dropped sender closes as well.
+    // A dropped sender also counts as the signal.
     let _ = closed.wait_for(|closed| *closed).await;
 }
 
-/// Serves one connection.
 async fn one((accepted, _place): (Accepted, Place), answering: Answering, rules: Rules, closed: watch::Receiver<bool>) {
     let mut closing = pin!(until_closed(closed));
     let from = accepted.from;
@@ -230,7 +232,8 @@ mod tests {
         into.extend_from_slice(payload);
     }
 
-    /// What a connection answers to so many requests that are given up at once, and one more: a kind of frame.
+    /// Sends `given_up` requests that are reset immediately, then a normal one. Returns the type of the frame that the
+    /// server responds with.
     async fn answer_after(given_up: u32) -> u8 {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
@@ -260,7 +263,7 @@ mod tests {
         }
     }
 
-    /// The last frame that a client gets which pings so often.
+    /// The last frame that such a client receives is a GOAWAY with the reason.
     #[tokio::test]
     async fn who_pings_too_often_is_told_why_it_has_to_go() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

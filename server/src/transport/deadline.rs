@@ -1,6 +1,6 @@
-//! How long a client of gRPC still waits, as it says in `grpc-timeout`: what takes longer is given up.
+//! Enforces the deadline that a gRPC client sets with `grpc-timeout`. A request that takes longer is cancelled.
 //!
-//! Source: gRPC over HTTP/2, "Requests": up to eight digits and a unit.
+//! The format is defined in "gRPC over HTTP/2", section "Requests": up to eight digits and a unit.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use axum::http::{HeaderValue, Response};
 pub(crate) const HEADER: &str = "grpc-timeout";
 const DIGITS_MAX: usize = 8;
 
-/// Answers within the client's time, or tells it that this is over.
+/// Runs the handler within the client's timeout, or responds with `DeadlineExceeded`.
 pub(crate) async fn within(
     patience: Option<HeaderValue>,
     answering: impl Future<Output = Response<Body>>,
@@ -48,7 +48,7 @@ fn parse(text: &str) -> Option<Duration> {
 mod tests {
     use super::*;
 
-    /// What a handler that takes two seconds answers to a client that waits as long as it says.
+    /// The `grpc-status` of a handler that takes two seconds, for the given `grpc-timeout` value.
     async fn status(patience: &str) -> Option<String> {
         let slow = async {
             tokio::time::sleep(Duration::from_secs(2)).await;

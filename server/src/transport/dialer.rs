@@ -1,4 +1,4 @@
-//! The way to another member: its name is looked up, and a connection made as the URL's scheme says.
+//! Dials other members: resolves the host name, then connects according to the URL's scheme.
 
 use std::io;
 use std::net::IpAddr;
@@ -11,34 +11,35 @@ use super::resolver::Names;
 use super::sockets::{self, Connection};
 use super::tls::PortTls;
 
-/// Makes connections. Clones share the names that are being looked up.
+/// Opens peer connections. Clones share in-flight DNS lookups.
 #[derive(Clone, Debug)]
 pub(crate) struct Dialer {
     names: Names,
     tls: Arc<PortTls>,
-    /// From where; `None`: as the system chooses.
+    /// The source address; `None` lets the OS choose.
     from: Option<IpAddr>,
-    /// What certificates must name in place of the URL's host.
+    /// The name that certificates must match instead of the URL's host.
     domain: Option<Arc<str>>,
 }
 
 impl Dialer {
-    /// Members with `https` URLs are called by this TLS.
+    /// `tls` is used for members with `https` URLs.
     pub(crate) fn new(tls: Arc<PortTls>, from: Option<IpAddr>) -> Self {
         Self { names: Names::default(), tls, from, domain: None }
     }
 
-    /// The same for those who may name what they like: their names hold up nobody else's.
+    /// Returns a dialer with its own resolver for unknown peers. They can supply arbitrary host names, which must not
+    /// block other lookups.
     pub(crate) fn for_strangers(&self) -> Self {
         Self { names: Names::default(), ..self.clone() }
     }
 
-    /// From now on members must show a certificate for this domain.
+    /// Requires members to present a certificate for this domain.
     pub(crate) fn expect_domain(&mut self, domain: &str) {
         self.domain = Some(domain.trim_end_matches('.').into());
     }
 
-    /// Connects to the member at `url`. The name and the connection may each take `patience`.
+    /// Connects to the member at `url`. Name resolution and connecting may each take up to `patience`.
     pub(crate) async fn dial(&self, url: &Url, patience: Duration) -> io::Result<Connection> {
         let connection = connect(&self.names, url, self.from, patience).await?;
         let name = self.domain.as_deref().unwrap_or_else(|| host(url));
@@ -46,7 +47,7 @@ impl Dialer {
     }
 }
 
-/// A connection before its handshake.
+/// Opens a connection without a TLS handshake.
 pub(super) async fn connect(
     names: &Names,
     url: &Url,
@@ -61,7 +62,7 @@ pub(super) async fn connect(
     }
 }
 
-/// The host of a URL. A socket in the file system is on this machine.
+/// The host of a URL; `localhost` for a Unix socket.
 pub(super) fn host(url: &Url) -> &str {
     url.host_port().map_or("localhost", |(host, _port)| host)
 }

@@ -1,6 +1,7 @@
-//! gRPC on the ports of clients: from a request to the service that its path names, and back.
+//! Dispatches gRPC requests on the client ports to the service that their path names.
 //!
-//! Every put and every read takes this way. So it is one future for each request, and no router: the layers of one, each with allocations of its own, would cost more than what is done here.
+//! This is the hot path of every put and read. It uses one future per request and no router, because a router's layers,
+//! each with its own allocations, would cost more than the work done here.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -34,10 +35,10 @@ type Called = BoxFuture<Response<tonic::body::Body>, Infallible>;
 
 type AnyKv = dyn Kv<RangeStreamStream = ReceiverStream<Result<RangeStreamResponse, Status>>>;
 
-/// The services of a member.
+/// The gRPC services of a member.
 pub(crate) struct GrpcServices {
     services: Vec<Named>,
-    /// Who takes [usual puts](shortcut).
+    /// The service that handles puts on the [fast path](shortcut).
     puts: Option<Box<AnyKv>>,
     rpcs: Arc<Rpcs>,
     admission: Admission,
@@ -60,13 +61,13 @@ pub(crate) fn has_type_of_grpc<B>(request: &Request<B>) -> bool {
 }
 
 impl GrpcServices {
-    /// No services yet. Messages have up to `receive_max` bytes.
+    /// Creates an empty set of services that accepts messages of up to `receive_max` bytes.
     pub(crate) fn new(rpcs: Arc<Rpcs>, receive_max: usize) -> Self {
         let admission = Admission { memory: MemoryBudget::default(), receive_max, txn_ops_max: usize::MAX };
         Self { services: Vec::new(), puts: None, rpcs, admission }
     }
 
-    /// The same within a member's memory budget and its `--max-txn-ops`.
+    /// Applies a member's memory budget and its `--max-txn-ops`.
     pub(crate) fn with_limits(self, memory: MemoryBudget, txn_ops_max: usize) -> Self {
         Self { admission: Admission { memory, txn_ops_max, ..self.admission }, ..self }
     }
@@ -76,7 +77,7 @@ impl GrpcServices {
         &self.admission.memory
     }
 
-    /// The same with one more. The ones that are asked most come first.
+    /// Adds a service. Lookup is linear, so add the most frequently used services first.
     pub(crate) fn with<S>(mut self, service: S) -> Self
     where
         S: Service<Request<Body>, Response = Response<tonic::body::Body>, Error = Infallible, Future = Called>
@@ -91,17 +92,17 @@ impl GrpcServices {
         self
     }
 
-    /// The same with a shortcut to the KV service among them.
+    /// Enables the put fast path to the KV service.
     pub(crate) fn with_shortcut(self, kv: Box<AnyKv>) -> Self {
         Self { puts: Some(kv), ..self }
     }
 
-    /// Bytes of a message that they take.
+    /// The largest accepted message, in bytes.
     pub(crate) const fn receive_max(&self) -> usize {
         self.admission.receive_max
     }
 
-    /// Whether this is a path of one of them.
+    /// Whether `path` belongs to one of the services.
     pub(crate) fn has(&self, path: &str) -> bool {
         self.find(path).is_some()
     }
@@ -111,13 +112,13 @@ impl GrpcServices {
         self.services.iter().find(|named| named.name == service)
     }
 
-    /// Answers a request, and counts it.
+    /// Handles a request and records its metrics.
     pub(crate) async fn answer(&self, mut request: Request<Body>) -> Response<Body> {
         let call = self.rpcs.begin(&mut request);
         request.extensions_mut().insert(AcceptsChunks);
         let is_packed = compression::take_encoding(&mut request);
         let kind = MethodKind::of(request.uri().path());
-        // Borrowed and pinned: what is moved from one future into the next takes its room in both.
+        // Borrowed and pinned, because a value moved from one future into another takes space in both.
         let patience = header::find(request.headers(), deadline::HEADER).cloned();
         let answered = deadline::within(patience, pin!(self.call(&mut request, kind, is_packed))).await;
         let response = keep_room(chunked_body::in_pieces(answered));
@@ -137,7 +138,7 @@ impl GrpcServices {
             let service = path.rsplit_once('/').map_or("", |(service, _)| service);
             return Status::unimplemented(format!("unknown service {service}")).into_http();
         };
-        // Held until the response begins.
+        // Held until the response starts.
         let mut _charge = None;
         if kind.takes_stream() {
             let body = self.admission.stream(kind, std::mem::take(request.body_mut()));
@@ -161,7 +162,7 @@ impl GrpcServices {
         }
     }
 
-    /// The one message of a request, decompressed and admitted.
+    /// Receives, decompresses and admits the single message of a request.
     async fn receive(&self, body: &mut Body, kind: MethodKind, is_packed: bool) -> Result<Received, Status> {
         let mut received = RequestReader::new(&self.admission, kind, body).next().await?;
         if is_packed {
@@ -195,7 +196,7 @@ fn keep_room(mut response: Response<Body>) -> Response<Body> {
     response.map(|body| Body::new(body.map_frame(move |frame| frame.map_data(&charged))))
 }
 
-/// Says what gRPC's Go server says of a message above the limit; tonic has words and a code of its own.
+/// Rewrites tonic's error for an oversized message to grpc-go's code and message.
 fn etcds_size_error(mut response: Response<Body>, receive_max: usize) -> Response<Body> {
     let headers = response.headers_mut();
     if header::find(headers, "grpc-status").is_some_and(|code| code == "11")
@@ -208,7 +209,7 @@ fn etcds_size_error(mut response: Response<Body>, receive_max: usize) -> Respons
     response
 }
 
-/// The size in tonic's text, which comes percent-encoded.
+/// Extracts the size from tonic's percent-encoded error message.
 fn size_found(text: &str) -> Option<u64> {
     let text = text.replace("%20", " ");
     let rest = text.strip_prefix("Error, decoded message length too large: found ")?;

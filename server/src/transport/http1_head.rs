@@ -20,7 +20,7 @@ use super::upload::Upload;
 /// Headers up to this size are part of the fixed cost of a connection. HTTP/2 has the same limit.
 const FREE_BYTES: usize = 16 << 10;
 
-/// What the socket and the service of one connection share.
+/// State shared by the socket and the service of one connection.
 #[derive(Default)]
 pub(super) struct HeadMeter {
     /// Bytes of the incomplete headers.
@@ -50,12 +50,12 @@ impl HeadMeter {
     }
 }
 
-/// The reading half of a socket, which fails when incomplete headers exceed the budget or stall.
+/// The read half of a socket. Reads fail when incomplete headers exceed the budget or stall.
 pub(super) struct MeteredHeads<S> {
     socket: S,
     meter: Arc<HeadMeter>,
     upload: Upload,
-    /// `None` until the first bytes have told.
+    /// `None` until the first bytes have identified the protocol.
     is_http2: Option<bool>,
 }
 

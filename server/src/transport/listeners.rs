@@ -1,4 +1,7 @@
-//! Sockets: bound early, served late. Clients get gRPC and HTTP/1.1 on one port or on two, members HTTP/1.1 on another, and who only watches the member a port of its own.
+//! Binds the listeners early in startup, and serves them later.
+//!
+//! Clients get gRPC and HTTP/1.1 on one or two ports, peers get HTTP/1.1 on another, and metrics can have their own
+//! port.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -46,33 +49,32 @@ use crate::transport::grpc::GrpcServices;
 use crate::transport::sockets::{self, Acceptor};
 use crate::transport::tls::PortTls;
 
-/// What gRPC adds to a request's own limit (etcd's overhead allowance).
+/// Allowance for gRPC overhead on top of the request size limit, as in etcd.
 const GRPC_OVERHEAD_BYTES: usize = 512 * 1024;
 
-/// Sockets that are bound and not served yet.
+/// Sockets that are bound but not yet served.
 pub(crate) struct Bound {
     pub(crate) clients: Vec<ClientListener>,
-    /// Those for metrics and health alone.
+    /// Listeners that serve only metrics and health checks.
     pub(crate) monitors: Vec<Listener>,
     pub(crate) peers: Vec<Listener>,
-    /// The places of clients, of other members, and of those who watch the member, if they have a port.
+    /// The connection slots of the client port, the peer port and, if configured, the metrics port.
     pub(crate) places: Vec<Arc<Places>>,
-    /// TLS with other members.
     pub(crate) peer_tls: Arc<PortTls>,
 }
 
-/// A socket for clients, and what they may speak there.
+/// A client listener and the protocols that it serves.
 pub(crate) type ClientListener = (Speaks, Listener);
 
-/// What is said of HTTP in the handshake with clients.
+/// The ALPN protocols offered to clients.
 const CLIENT_ALPN: &[&[u8]] = &[b"h2", b"http/1.1"];
 
-/// Binds every address that was asked for.
+/// Binds all configured addresses.
 pub(crate) async fn bind(config: &Config) -> Result<Bound, Failure> {
     let (urls, options) = (&config.urls, &config.sockets);
     let mut connections = Connections::within(descriptors::limit());
     let Tls { client, peer, protocol } = &options.tls;
-    // etcd's members speak HTTP/1.1 with each other, and say nothing of it in the handshake.
+    // etcd peers use HTTP/1.1 and do not advertise it through ALPN.
     let peer_tls = PortTls::new("peer", peer, protocol, &[]).map_err(Failure::Tls)?;
     peer_tls.check_calls().map_err(Failure::Tls)?;
     let client_tls = PortTls::new("client", client, protocol, CLIENT_ALPN).map_err(Failure::Tls)?;
@@ -85,7 +87,7 @@ pub(crate) async fn bind(config: &Config) -> Result<Bound, Failure> {
     Ok(Bound { clients, monitors, peers, places, peer_tls })
 }
 
-/// The port for those who watch the member, if it was asked for. It has places of its own, and the certificate that clients are shown.
+/// Binds the metrics port, if configured. It has its own connection slots and uses the client port's certificate.
 fn bind_monitors(
     config: &Config,
     connections: &mut Connections,
@@ -103,7 +105,7 @@ fn bind_monitors(
 fn bind_clients(config: &Config, places: &Arc<Places>) -> Result<Vec<ClientListener>, Failure> {
     let (urls, options) = (&config.urls, &config.sockets);
     let http = bind_all(&urls.listen_client_http, options, places)?;
-    // HTTP has left the other ones as soon as it has an address of its own.
+    // Once HTTP has its own address, the other client addresses serve only gRPC.
     let speaks = if http.is_empty() { Speaks::Both } else { Speaks::Grpc };
     let clients = bind_all(&urls.listen_client, options, places)?.into_iter().map(|listener| (speaks, listener));
     Ok(clients.chain(http.into_iter().map(|listener| (Speaks::Http, listener))).collect())
@@ -151,7 +153,8 @@ fn bind_all(urls: &[Url], options: &Sockets, places: &Arc<Places>) -> Result<Vec
     Ok(listeners)
 }
 
-/// Where a URL listens: an address or `localhost`, which has one of each family, the second one only where there is IPv6.
+/// The addresses that a URL listens on. `localhost` yields an IPv4 and an IPv6 address; the second is used only where
+/// IPv6 is available.
 fn addresses(url: &Url) -> Option<(SocketAddr, Option<SocketAddr>)> {
     let (host, port) = url.host_port()?;
     let port = port.parse().ok()?;
@@ -161,7 +164,7 @@ fn addresses(url: &Url) -> Option<(SocketAddr, Option<SocketAddr>)> {
     Some(((host.parse::<IpAddr>().ok()?, port).into(), None))
 }
 
-/// The cause as Go writes it: `address already in use`, `permission denied`.
+/// Formats an error as Go does: `address already in use`, `permission denied`.
 fn cause(error: &std::io::Error) -> String {
     let text = error.to_string();
     text.split(" (os error").next().unwrap_or(&text).to_lowercase()
@@ -173,7 +176,7 @@ pub(crate) struct Serving {
 }
 
 impl Serving {
-    /// Waits until all of them have drained.
+    /// Waits until all listeners have drained.
     pub(crate) async fn finished(mut self) {
         while self.tasks.join_next().await.is_some() {}
     }
@@ -232,7 +235,7 @@ pub(crate) fn serve_clients<B: Backend>(
     Serving { tasks }
 }
 
-/// Serves those who watch the member.
+/// Serves metrics and health checks.
 pub(crate) fn serve_monitors<B: Backend>(
     listeners: Vec<Listener>,
     member: &ServerContext<B>,
@@ -258,12 +261,12 @@ const fn rules(speaks: Speaks, config: &Config) -> connections::Rules {
     }
 }
 
-/// What other members may ask of a member that runs.
+/// The routes that a running member serves to its peers.
 pub(crate) fn peer_router<B: Backend>(member: ServerContext<B>, network: Network) -> Router {
     http::peer_router(member.clone()).merge(peer::router(network)).merge(peer::members_api::router(member))
 }
 
-/// Serves other members.
+/// Serves the peer listeners.
 pub(crate) fn serve_peers(listeners: Vec<Listener>, router: &Router, closed: &watch::Receiver<bool>) -> Serving {
     let mut tasks = JoinSet::new();
     for listener in listeners {

@@ -1,6 +1,6 @@
-//! Sockets in the file system: for those on this machine, as `unix://` and `unixs://` name them.
+//! Unix domain socket listeners, for `unix://` and `unixs://` URLs.
 //!
-//! Invariant: nothing is removed from the file system but sockets at which nobody listens, and the own one.
+//! Invariant: the only files ever removed are stale sockets and the listener's own socket.
 
 use std::io;
 use std::os::unix::fs::FileTypeExt as _;
@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::net::UnixListener;
 
-/// A path at which somebody listens. Dropped, it is free again.
+/// A Unix socket listener. Removes its socket file on drop.
 #[derive(Debug)]
 pub(crate) struct LocalListener {
     pub(crate) socket: UnixListener,
@@ -24,7 +24,7 @@ impl Drop for LocalListener {
     }
 }
 
-/// Listens at a path. A socket that somebody has left there is replaced.
+/// Listens at `path`, replacing a stale socket file.
 pub(crate) fn listen(path: &Path) -> io::Result<LocalListener> {
     if is_left_over(path)? {
         std::fs::remove_file(path)?;
@@ -32,7 +32,7 @@ pub(crate) fn listen(path: &Path) -> io::Result<LocalListener> {
     Ok(LocalListener { socket: UnixListener::bind(path)?, path: path.to_owned() })
 }
 
-/// Whether a socket lies there at which nobody listens.
+/// Whether `path` is a socket that no process listens on.
 fn is_left_over(path: &Path) -> io::Result<bool> {
     match std::fs::symlink_metadata(path) {
         Ok(found) if !found.file_type().is_socket() => return Ok(false),
@@ -41,7 +41,7 @@ fn is_left_over(path: &Path) -> io::Result<bool> {
         Err(error) => return Err(error),
     }
     let caller = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-    // Whoever listens and is busy is there, too.
+    // A busy listener must count as alive instead of blocking the probe.
     caller.set_nonblocking(true)?;
     let called = caller.connect(&SockAddr::unix(path)?);
     Ok(called.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused))

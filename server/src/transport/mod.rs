@@ -1,4 +1,4 @@
-//! Sockets and what is on them. Only [`sockets`] knows what a connection is made of.
+//! Sockets and the protocols on top of them. Only [`sockets`] knows the underlying type of a connection.
 
 mod authority;
 pub(crate) mod channel;

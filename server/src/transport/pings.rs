@@ -1,6 +1,6 @@
-//! Clients that ping too often are sent away, by the rules of gRPC's Go server (`--grpc-keepalive-min-time`).
+//! Disconnects clients that ping too often, by grpc-go's keepalive enforcement rules (`--grpc-keepalive-min-time`).
 //!
-//! The HTTP/2 library answers pings by itself and tells nobody, so the frames are followed here, by their heads alone.
+//! h2 acknowledges pings itself without reporting them, so this module tracks the frame headers on the socket.
 
 use std::time::{Duration, Instant};
 
@@ -13,30 +13,30 @@ const PING: u8 = 6;
 const GOAWAY: u8 = 7;
 const ACK: u8 = 1;
 const ENHANCE_YOUR_CALM: u32 = 11;
-/// What clients of gRPC look for before they ping less often.
+/// The GOAWAY debug data that makes gRPC clients ping less often.
 const TOO_MANY: &[u8] = b"too_many_pings";
 
-/// Without an open stream a client may ping as seldom as this.
+/// The minimum ping interval for a client without open streams.
 const IDLE: Duration = Duration::from_secs(2 * 60 * 60);
-/// Pings that came too early, before the client has to go.
+/// The number of early pings that are tolerated before the client is disconnected.
 const STRIKES_MAX: u8 = 2;
 
-/// The pings of one connection.
+/// Enforces the ping policy on one connection.
 #[derive(Debug)]
 pub(super) struct Pings {
     least: Duration,
-    /// How much of the preface has come; without one this is not HTTP/2.
+    /// The preface bytes received so far; `None` if the connection is not HTTP/2.
     preface: Option<usize>,
     received: Frames,
     sent: Frames,
     last_stream: u32,
     last_at: Option<Instant>,
     strikes: u8,
-    /// Whether the client got an answer, or a part of one, since its last ping.
+    /// Whether headers or data were sent to the client since its last ping.
     was_served: bool,
 }
 
-/// Where the frames of one direction begin.
+/// Tracks the frame boundaries in one direction.
 #[derive(Debug, Default)]
 struct Frames {
     head: [u8; 9],
@@ -45,7 +45,7 @@ struct Frames {
 }
 
 impl Frames {
-    /// Calls `each` with the kind, the flags and the stream of every frame that begins in these bytes.
+    /// Calls `each` with the type, flags and stream ID of every frame whose header is completed by these bytes.
     fn follow(&mut self, mut bytes: &[u8], mut each: impl FnMut(u8, u8, u32)) {
         while !bytes.is_empty() {
             let payload = self.payload_left.min(bytes.len());
@@ -70,7 +70,7 @@ impl Frames {
 }
 
 impl Pings {
-    /// Streams may be pinged for as often as this.
+    /// `least` is the minimum ping interval while streams are open.
     pub(super) fn new(least: Duration) -> Self {
         Self {
             least,
@@ -84,7 +84,8 @@ impl Pings {
         }
     }
 
-    /// Looks at what the client has sent while it had so many streams open. What it is told if it has to go.
+    /// Inspects bytes received while `streams` streams were open. Returns a GOAWAY frame if the client must be
+    /// disconnected.
     pub(super) fn on_received(&mut self, mut bytes: &[u8], streams: usize) -> Option<Bytes> {
         let seen = self.preface?;
         if seen < PREFACE.len() {
@@ -102,11 +103,11 @@ impl Pings {
         });
         self.last_stream = last_stream;
         (0..pings).for_each(|_| self.on_ping(streams, Instant::now()));
-        // In the middle of a frame nothing can be said; the next ping tries again.
+        // A GOAWAY cannot be inserted in the middle of a frame; the next ping tries again.
         (STRIKES_MAX < self.strikes && self.sent.is_between()).then(|| self.farewell())
     }
 
-    /// Looks at what the client is sent.
+    /// Inspects bytes sent to the client.
     pub(super) fn on_sent(&mut self, bytes: &[u8]) {
         if self.preface.is_some() {
             let was_served = &mut self.was_served;
@@ -171,7 +172,7 @@ mod tests {
             served.on_sent(&frame(DATA, 0, 1, b"an event"));
             assert!(served.on_received(&ping(), 1).is_none());
         }
-        // Answers to pings are no service, and acknowledgements no pings.
+        // Sending a ping ACK does not reset the strikes, and a received ACK is not a ping.
         served.on_sent(&frame(PING, ACK, 0, &[7; 8]));
         assert!((0..10).all(|_| served.on_received(&frame(PING, ACK, 0, &[7; 8]), 1).is_none()));
         assert!((0..2).all(|_| served.on_received(&ping(), 1).is_none()));

@@ -1,7 +1,7 @@
-//! Receives each gRPC message whole and charges it to the memory budget before a service decodes it.
+//! Receives each gRPC message in full and charges it to the memory budget before a service decodes it.
 //!
 //! A message that is still arriving is charged in full, with low priority and under a timeout, so stalled clients
-//! cannot block complete requests. What is malformed or too long is passed on, for tonic to refuse.
+//! cannot block complete requests. Malformed or oversized messages are passed on for tonic to reject.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -23,29 +23,29 @@ use super::connections::STREAM_WINDOW_BYTES;
 use super::txn_shape::TxnShape;
 use super::upload::{REQUEST_BYTES, UploadTimer};
 
-/// How long a request waits for its share.
+/// How long a request waits for memory.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The memory of one operation of a transaction, in all its decoded forms.
 const OPERATION_BYTES: usize = 768;
-/// A transaction with no more operations is left to its service, whose order of checks is etcd's.
+/// A transaction with at most this many operations is validated by its service, which runs the checks in etcd's order.
 const CHEAP_OPERATIONS_MAX: usize = 1024;
 /// The longest message that may use the share reserved for probes.
 const PROBE_BYTES_MAX: usize = 256;
-/// A longer message of a stream stays charged until its service asks for the next one, which a client can delay.
+/// A longer stream message stays charged until its service reads the next one, which a client can delay.
 const STREAM_MESSAGE_BYTES: usize = 4 << 10;
 /// The most that gzip can expand a message.
 const GZIP_RATIO_MAX: usize = 1032;
 
-/// The limits of all requests.
+/// The limits that apply to all requests.
 #[derive(Clone, Debug)]
 pub(crate) struct Admission {
     pub(crate) memory: MemoryBudget,
-    /// Bytes of a message.
+    /// The largest accepted message, in bytes.
     pub(crate) receive_max: usize,
     pub(crate) txn_ops_max: usize,
 }
 
-/// What a method means for the cost of its requests.
+/// Classifies methods by the memory cost of their requests.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum MethodKind {
     Txn,
@@ -89,7 +89,7 @@ impl MethodKind {
     /// The memory of a request whose message has `length` bytes.
     pub(super) const fn cost(self, length: usize) -> usize {
         let factor = match self {
-            // The message, and the Raft entry made of it.
+            // The message, and the Raft entry built from it.
             Self::Txn | Self::Kv => 2,
             // A list of empty strings takes twelve times its encoding.
             _ => 16,
@@ -98,7 +98,7 @@ impl MethodKind {
     }
 }
 
-/// A message with its prefix.
+/// A message with its prefix, and its memory charge.
 pub(super) struct Received {
     pub(super) bytes: Bytes,
     pub(super) charge: Charge,
@@ -109,7 +109,7 @@ pub(super) struct RequestReader<'a> {
     admission: &'a Admission,
     kind: MethodKind,
     body: &'a mut Body,
-    /// What has arrived after the last message.
+    /// Bytes received after the last message.
     unread: Bytes,
 }
 
@@ -118,7 +118,8 @@ impl<'a> RequestReader<'a> {
         Self { admission, kind, body, unread: Bytes::new() }
     }
 
-    /// The next message; empty at the end. Of a method without a stream, anything after the first one is dropped.
+    /// Returns the next message, or empty bytes at the end. Unless the method is client-streaming, anything after the
+    /// first message is dropped.
     pub(super) async fn next(&mut self) -> Result<Received, Status> {
         let mut has_ended = false;
         while self.unread.is_empty() && !has_ended {
@@ -143,7 +144,7 @@ impl<'a> RequestReader<'a> {
         Ok(Received { bytes, charge })
     }
 
-    /// Collects a message that comes in several frames.
+    /// Collects a message that spans several frames.
     async fn gather(&mut self) -> Result<(Bytes, Option<Charge>), Status> {
         let (mut message, mut charge, mut timer) = (BytesMut::new(), None, None);
         loop {
@@ -182,12 +183,13 @@ impl Admission {
         declared_length(begun).is_some_and(|length| self.receive_max < length)
     }
 
-    /// The length, with its prefix, of the message that begins with `begun`. Of an oversized one the prefix is enough.
+    /// The length, including the prefix, of the message that starts with `begun`. For an oversized message, only the
+    /// prefix is needed.
     fn wanted(&self, begun: &[u8]) -> usize {
         PREFIX_BYTES + declared_length(begun).filter(|_| !self.is_oversized(begun)).unwrap_or(0)
     }
 
-    /// Grows `charge` to the cost of the message that begins with `begun`.
+    /// Grows `charge` to the cost of the message that starts with `begun`.
     async fn cover(
         &self,
         kind: MethodKind,
@@ -198,12 +200,12 @@ impl Admission {
         let Self { memory, receive_max, .. } = self;
         let length = self.wanted(begun);
         let consumer = kind.consumer(length);
-        // Until its prefix is complete, a message may have been taken for a probe.
+        // Until its prefix is complete, a message may have been misclassified as a probe.
         let charge = charge.filter(|charge| kind.cost(PREFIX_BYTES) < charge.bytes());
         let mut charge = charge.unwrap_or_else(|| memory.open(consumer));
         let is_compressed = begun.first_chunk::<PREFIX_BYTES>().is_some_and(|prefix| prefix[0] != 0);
         let length = if is_compressed { length.saturating_mul(GZIP_RATIO_MAX).min(*receive_max) } else { length };
-        // The largest request must be admissible beside some small ones.
+        // The largest request must be admissible alongside some small ones.
         let cost = kind.cost(length).min(memory.limit(consumer) / 4 * 3);
         let more = cost.saturating_sub(charge.bytes());
         if !charge.try_grow(more, priority) {
@@ -250,7 +252,7 @@ impl Admission {
         Ok(())
     }
 
-    /// A stream of requests whose messages are charged one at a time.
+    /// Wraps a request stream so that its messages are charged one at a time.
     pub(super) fn stream(&self, kind: MethodKind, body: Body) -> Body {
         let state = (self.clone(), body, Bytes::new(), None::<Charge>);
         Body::from_stream(futures_util::stream::try_unfold(

@@ -1,7 +1,8 @@
-//! Host names, looked up on threads of their own.
+//! Resolves host names on dedicated threads.
 //!
-//! The system's lookup blocks, for a minute or more if the name servers are silent. Here a name that is being looked up has one thread, whoever asks for it. So nobody waits for another one's name, and
-//! nobody has to wait for his own: what was given up goes on alone, and the end of the process does not wait for it.
+//! The system resolver blocks, for a minute or more if the name servers do not respond. Each name being resolved gets
+//! one thread, shared by all its callers, so one slow name never delays another. A caller can time out: the abandoned
+//! lookup continues in the background, and does not delay process exit.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,23 +17,23 @@ use domain::resolv::stub::conf::ResolvConf;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-/// Names that are looked up at the same time. One more: it is not looked up.
+/// The limit on concurrent lookups. Further lookups fail immediately.
 const NAMES_MAX: usize = 64;
-/// Names that one address may have.
+/// The most names returned for one address.
 const NAMES_OF_ONE_MAX: usize = 256;
-/// Before a name that could not be found is asked for again, as in etcd.
+/// The delay before a failed lookup is retried, as in etcd.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// What a name stands for, or why nobody knows; nothing yet while it is being looked up.
+/// The addresses of a name, or the lookup error. `None` while the lookup is in flight.
 type Answer = Option<Result<Vec<SocketAddr>, (io::ErrorKind, String)>>;
 
-/// The names that are being looked up. Clones share them.
+/// A DNS resolver. Clones share in-flight lookups.
 #[derive(Clone, Debug)]
 pub(crate) struct Names {
     asked: Arc<Mutex<BTreeMap<String, watch::Receiver<Answer>>>>,
-    /// Places for addresses whose names are being looked up.
+    /// Limits concurrent reverse lookups.
     reverse: Arc<Semaphore>,
-    /// Who is asked for all names of an address; empty for the system's name servers of that time.
+    /// The name servers for PTR queries. `None` uses the system's configuration at the time of the query.
     servers: Option<ResolvConf>,
 }
 
@@ -43,7 +44,7 @@ impl Default for Names {
 }
 
 impl Names {
-    /// The addresses of a `host:port`, if they are known in time.
+    /// Resolves a `host:port` within the timeout.
     pub(crate) async fn find(&self, place: &str, patience: Duration) -> io::Result<Vec<SocketAddr>> {
         if let Ok(address) = place.parse() {
             return Ok(vec![address]);
@@ -62,22 +63,23 @@ impl Names {
         found.map_err(|(kind, text)| io::Error::new(kind, format!("cannot look up {place}: {text}")))
     }
 
-    /// The name of an address, if it has one and that is known in time. The system's lookup knows the hosts file, but tells one name only.
+    /// Reverse-resolves an address within the timeout. The system resolver consults the hosts file, but returns only
+    /// one name.
     pub(crate) async fn name_of(&self, address: IpAddr, patience: Duration) -> Option<String> {
         let (tell, answer) = tokio::sync::oneshot::channel();
         let place = Arc::clone(&self.reverse).try_acquire_owned().ok()?;
         let looking = move || {
-            // Nobody may wait any longer.
+            // The caller may have timed out.
             let _ = tell.send(dns_lookup::lookup_addr(&address).ok());
             drop(place);
         };
         thread::Builder::new().name("detcd-name".to_owned()).spawn(looking).ok()?;
         let name = timeout(patience, answer).await.ok()?.ok()??;
-        // What has no name is answered by its address.
+        // An address without a name resolves to its own text form.
         Some(name.trim_end_matches('.').to_owned()).filter(|name| name.parse::<IpAddr>().is_err())
     }
 
-    /// The names of an address that a name server tells in time.
+    /// Queries a name server for all names (PTR records) of an address, within the timeout.
     pub(crate) async fn names_of(&self, address: IpAddr, patience: Duration) -> Vec<String> {
         let Ok(_place) = self.reverse.try_acquire() else { return Vec::new() };
         let resolver = StubResolver::from_conf(self.servers.clone().unwrap_or_else(resolv_conf::system));
@@ -85,7 +87,8 @@ impl Names {
         found.iter().take(NAMES_OF_ONE_MAX).map(|name| name.to_string()).collect()
     }
 
-    /// One address for each `host:port` that has one. As long as there is time, a name that is not there is asked for again: that of a container may appear only after its start.
+    /// Returns one address for each `host:port` that resolves. Failed lookups are retried until the timeout, because a
+    /// container's name may appear only after it has started.
     pub(crate) async fn find_all(&self, places: Vec<String>, patience: Duration) -> BTreeMap<String, SocketAddr> {
         let end = Instant::now() + patience;
         let asking = places.into_iter().map(|place| async move {
@@ -104,7 +107,7 @@ impl Names {
         futures_util::future::join_all(asking).await.into_iter().flatten().collect()
     }
 
-    /// Where the answer will be. Who asks for a name that is being looked up waits for the same answer.
+    /// Starts a lookup, or joins the one in flight for the same name. Returns the receiver for its result.
     fn ask(&self, place: &str) -> io::Result<watch::Receiver<Answer>> {
         let mut asked = self.lock();
         if let Some(answer) = asked.get(place) {
@@ -139,7 +142,7 @@ pub(crate) mod tests {
     const PATIENCE: Duration = Duration::from_secs(20);
 
     impl Names {
-        /// Asks a name server on this machine that gives every address all of these names.
+        /// A resolver backed by a local mock name server that returns `names` for every address.
         pub(crate) async fn told(names: &'static [&'static str]) -> Self {
             let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
             let mut conf = ResolvConf::new();
@@ -156,7 +159,7 @@ pub(crate) mod tests {
         }
     }
 
-    /// The answer to a question for PTR records.
+    /// Builds the response to a PTR query.
     fn answer(asked: &[u8], names: &[&str]) -> Vec<u8> {
         const HEAD: usize = 12;
         let name = asked[HEAD..].iter().position(|byte| *byte == 0).unwrap() + 1;
@@ -166,7 +169,7 @@ pub(crate) mod tests {
             let labels =
                 name.split('.').flat_map(|label| [&[u8::try_from(label.len()).unwrap()], label.as_bytes()].concat());
             let name: Vec<u8> = labels.chain([0]).collect();
-            // Of the name that was asked for, of kind PTR, in the internet, for a minute.
+            // A pointer to the queried name, type PTR, class IN, TTL 60.
             answer.extend([0xc0, 0x0c, 0, 12, 0, 1, 0, 0, 0, 60, 0, u8::try_from(name.len()).unwrap()]);
             answer.extend(name);
         }
@@ -196,7 +199,7 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn who_asks_for_the_same_name_waits_for_the_same_answer_and_others_do_not() {
         let names = Names::default();
-        // As a lookup that hangs leaves it.
+        // Simulates a hung lookup.
         let (tell, answer) = watch::channel(None);
         names.lock().insert("slow:1".to_owned(), answer);
         let late = names.find("slow:1", Duration::from_millis(1)).await.unwrap_err();

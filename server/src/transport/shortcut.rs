@@ -1,6 +1,8 @@
-//! The usual put goes to its service directly: one well-formed message.
+//! A fast path that passes a put with one well-formed message directly to the KV service.
 //!
-//! tonic's way there is made for streams, with two buffers and several boxes for every request. Invariant: nothing is refused here. Whatever is unusual or wrong goes tonic's way, as it came.
+//! tonic's path is designed for streams, and costs two buffers and several boxes per request.
+//!
+//! Invariant: nothing is rejected here. An unusual or invalid request goes to tonic unchanged.
 
 use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
@@ -15,7 +17,7 @@ use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataMap};
 
 use super::chunked_body::body_of;
 
-/// The put that `request` with this `message` is, if it is a usual one. Otherwise the request is as it was.
+/// Decodes `request` and `message` as a put, if it qualifies for the fast path. Otherwise leaves the request unchanged.
 pub(super) fn take_put(request: &mut Request<Body>, message: &Bytes) -> Option<tonic::Request<PutRequest>> {
     if request.uri().path() != "/etcdserverpb.KV/Put" || header::find(request.headers(), "grpc-encoding").is_some() {
         return None;
@@ -31,7 +33,7 @@ fn decode(mut data: Bytes) -> Option<PutRequest> {
     is_usual.then(|| PutRequest::decode(data).ok())?
 }
 
-/// What tonic would make of the service's answer.
+/// Encodes the service's result as tonic would.
 pub(super) fn respond(answered: Result<tonic::Response<PutResponse>, Status>) -> Response<Body> {
     let (metadata, message, extensions) = match answered {
         Ok(response) => response.into_parts(),

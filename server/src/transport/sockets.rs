@@ -1,6 +1,6 @@
-//! Sockets as programs in Go have them: listeners that take both families of TCP, or a path of the file system, and connections that notice when the other side is gone.
+//! Sockets that behave like Go's: dual-stack TCP or Unix listeners, and connections that detect a dead peer.
 //!
-//! Nothing else knows what a connection is made of: it is read from and written to.
+//! Other modules do not know the underlying type of a connection; they only read from it and write to it.
 
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -21,29 +21,29 @@ use tokio_rustls::TlsStream;
 use super::local::{self, LocalListener};
 use super::tls::{self, PortTls};
 
-/// After so much silence the other side is asked whether it is there, and given up when it has left nine questions unanswered. Without it, whoever vanishes without a word keeps its connection for ever.
+/// Probes an idle connection, and closes it after nine unacknowledged probes. Otherwise the connection of a vanished
+/// peer would stay open forever.
 const KEEPALIVE: TcpKeepalive =
     TcpKeepalive::new().with_time(Duration::from_secs(30)).with_interval(Duration::from_secs(15)).with_retries(9);
-/// Connections that wait to be taken: the system lowers it to its own bound (`net.core.somaxconn`).
+/// The listen backlog. The kernel caps it at `net.core.somaxconn`.
 const BACKLOG: i32 = i32::MAX;
 
 /// A connection with a client or another member.
 #[derive(Debug)]
 pub(crate) enum Connection {
-    /// By the network.
     Tcp(TcpStream),
-    /// By a socket in the file system.
+    /// A Unix domain socket.
     Local(UnixStream),
-    /// By TLS over one of these, after the handshake.
+    /// TLS over one of the other variants, after the handshake.
     Tls(Box<TlsStream<Self>>),
 }
 
-/// What all kinds of connections can do.
+/// The I/O traits that all connection types implement.
 trait Duplex: AsyncRead + AsyncWrite + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Unpin> Duplex for T {}
 
 impl From<TcpStream> for Connection {
-    /// Every message leaves at once: a reply held back for the other side's delayed acknowledgement would cost 40 ms.
+    /// Sets `TCP_NODELAY`: a response that waits for the peer's delayed ACK would take 40 ms longer.
     fn from(socket: TcpStream) -> Self {
         if let Err(error) = socket.set_nodelay(true) {
             tracing::debug!(%error, "cannot turn off the delay of small packets");
@@ -53,7 +53,7 @@ impl From<TcpStream> for Connection {
 }
 
 impl Connection {
-    /// The same by TLS with the member at `host`.
+    /// Performs the client-side TLS handshake with the member at `host`, unless the connection already uses TLS.
     pub(crate) async fn secured(self, tls: &PortTls, host: &str) -> io::Result<Self> {
         match self {
             secured @ Self::Tls(_) => Ok(secured),
@@ -61,12 +61,11 @@ impl Connection {
         }
     }
 
-    /// Whether it goes by TLS.
     pub(crate) const fn is_secured(&self) -> bool {
         matches!(self, Self::Tls(_))
     }
 
-    /// The common name in the certificate of the other side; `None` without a certificate.
+    /// The common name in the peer's certificate; `None` without a certificate.
     pub(crate) fn common_name(&self) -> Option<String> {
         match self {
             Self::Tcp(_) | Self::Local(_) => None,
@@ -106,7 +105,7 @@ impl AsyncWrite for Connection {
         true
     }
 
-    /// What was written may still wait to be sent, if it goes by TLS.
+    /// With TLS, written data may be buffered until it is flushed.
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.duplex().poll_flush(context)
     }
@@ -116,11 +115,11 @@ impl AsyncWrite for Connection {
     }
 }
 
-/// An address that is listened on.
+/// A listening socket.
 #[derive(Debug)]
 pub(crate) struct Acceptor {
     socket: Listening,
-    /// For those who must speak TLS.
+    /// Set if clients must use TLS.
     tls: Option<Arc<PortTls>>,
     /// Whether the address is listed as both `http` and `https`.
     allows_plaintext: bool,
@@ -132,7 +131,7 @@ enum Listening {
     Local(LocalListener),
 }
 
-/// Somebody who has connected and said nothing yet.
+/// An accepted connection, before any TLS handshake.
 #[derive(Debug)]
 pub(crate) struct Accepted {
     socket: Connection,
@@ -143,14 +142,14 @@ pub(crate) struct Accepted {
 
 /// The first byte of a TLS handshake. No HTTP request starts with it.
 const TLS_HANDSHAKE: u8 = 0x16;
-/// For the first byte on a port that serves both TLS and plaintext, as for HTTP headers.
+/// Timeout for the first byte on a port that serves both TLS and plaintext. Same as for HTTP headers.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
-/// Who comes by a socket in the file system is on this machine.
+/// The address reported for Unix socket clients, which are always local.
 const HERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
 impl Acceptor {
-    /// From now on everybody must speak TLS.
+    /// Requires TLS on accepted connections.
     pub(crate) fn secured(self, tls: &Arc<PortTls>) -> Self {
         Self { tls: Some(Arc::clone(tls)), ..self }
     }
@@ -160,7 +159,6 @@ impl Acceptor {
         Self { allows_plaintext: true, ..self }
     }
 
-    /// The next one who connects.
     pub(crate) async fn accept(&self) -> io::Result<Accepted> {
         let (socket, from) = match &self.socket {
             Listening::Tcp(listener) => listener.accept().await.map(|(socket, from)| (socket.into(), from))?,
@@ -171,7 +169,7 @@ impl Acceptor {
 }
 
 impl Accepted {
-    /// The connection, after a handshake if there has to be one; `None` if that came to nothing.
+    /// Returns the connection after the TLS handshake, if one is required. `None` if the handshake failed.
     pub(crate) async fn open(self) -> Option<Connection> {
         if let (true, Connection::Tcp(socket)) = (self.allows_plaintext, &self.socket) {
             let mut first = [0];
@@ -187,12 +185,12 @@ impl Accepted {
     }
 }
 
-/// Listens at a path of the file system.
+/// Listens on a Unix socket.
 pub(crate) fn listen_at_path(path: &Path) -> io::Result<Acceptor> {
     Ok(Acceptor { socket: Listening::Local(local::listen(path)?), tls: None, allows_plaintext: false })
 }
 
-/// Listens at an address. One that means all of them, `0.0.0.0` or `[::]`, takes IPv4 and IPv6.
+/// Listens on a TCP address. A wildcard address, `0.0.0.0` or `[::]`, accepts both IPv4 and IPv6.
 pub(crate) fn listen(address: SocketAddr, options: &Sockets) -> io::Result<Acceptor> {
     if !address.ip().is_unspecified() {
         return listen_at(address, options);
@@ -203,7 +201,7 @@ pub(crate) fn listen(address: SocketAddr, options: &Sockets) -> io::Result<Accep
     }
 }
 
-/// Whether it failed because this machine has no IPv6.
+/// Whether the error means that this host has no IPv6.
 pub(crate) fn has_no_ipv6(error: &io::Error) -> bool {
     let code = error.raw_os_error().map(Errno::from_raw);
     matches!(code, Some(Errno::EAFNOSUPPORT | Errno::EADDRNOTAVAIL))
@@ -214,10 +212,10 @@ fn listen_at(address: SocketAddr, options: &Sockets) -> io::Result<Acceptor> {
     if address.is_ipv6() {
         socket.set_only_v6(!address.ip().is_unspecified())?;
     }
-    // Asked for or not, as in Go: else a member could not start again for a minute after its connections ended.
+    // Always set, as in Go. Otherwise TIME_WAIT connections would block a restart for a minute.
     socket.set_reuse_address(true)?;
     socket.set_reuse_port(options.reuse_port)?;
-    // Connections inherit it.
+    // Accepted connections inherit this.
     socket.set_tcp_keepalive(&KEEPALIVE)?;
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
@@ -225,7 +223,8 @@ fn listen_at(address: SocketAddr, options: &Sockets) -> io::Result<Acceptor> {
     TcpListener::from_std(socket.into()).map(Acceptor::from)
 }
 
-/// Connects to the first of these addresses that answers, if asked for from an address of this machine. Each gets its part of the time, so that one that is silent does not hide the next.
+/// Connects to the first reachable address, optionally from `local_address`. Each address gets a share of the timeout,
+/// so that an unresponsive one cannot use it all up.
 pub(crate) async fn connect(
     addresses: &[SocketAddr],
     from: Option<IpAddr>,
@@ -248,7 +247,7 @@ pub(crate) async fn connect(
     Err(last)
 }
 
-/// Connects to a path of the file system.
+/// Connects to a Unix socket.
 pub(crate) async fn connect_to_path(path: &Path, patience: Duration) -> io::Result<Connection> {
     let connecting = tokio::time::timeout(patience, UnixStream::connect(path));
     Ok(Connection::Local(connecting.await.map_err(|_| io::ErrorKind::TimedOut)??))
@@ -280,7 +279,7 @@ mod tests {
         }
     }
 
-    /// Both ends of a connection.
+    /// The local and remote addresses of a connection.
     fn ends(connection: Connection) -> [SocketAddr; 2] {
         let Connection::Tcp(socket) = connection else { panic!("{connection:?}") };
         [socket.local_addr().unwrap(), socket.peer_addr().unwrap()]

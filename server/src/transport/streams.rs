@@ -1,7 +1,8 @@
-//! A connection of HTTP/2 and its streams, run as one future.
+//! Runs an HTTP/2 connection and its streams as a single future.
 //!
-//! hyper would have each stream be a task. Here they are futures beside their connection: what several of them have to say leaves in one write, and between a request, its
-//! handler and its answer no task wakes another. Each part has a bell of its own, so that only a part that has something to do is looked at.
+//! hyper would spawn a task per stream. Here the streams are futures polled alongside their connection, so the output
+//! of several streams goes out in one write, and a request, its handler and its response need no cross-task wakeup.
+//! Each part has its own waker, so only the parts that were woken are polled.
 
 use std::pin::Pin;
 use std::sync::atomic::AtomicBool;
@@ -17,12 +18,12 @@ use tokio::task::coop;
 
 use crate::transport::write_buffer::BufferedSocket;
 
-/// How often a turn looks at the same part before others of the runtime get theirs.
+/// The most rounds over the parts in one poll, before the task yields to the runtime.
 const ROUNDS_MAX: usize = 8;
 
 type Running = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Where a connection leaves the streams that it begins.
+/// A hyper executor that collects the streams which a connection starts.
 #[derive(Clone, Default)]
 pub(crate) struct StartedStreams(Arc<Mutex<Vec<Running>>>);
 
@@ -32,21 +33,21 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for StartedStreams {
     }
 }
 
-/// The task of the connection, and whether it is looking at its bells.
+/// The connection task's waker, and whether the task is currently polling its parts.
 #[derive(Default)]
 struct Task {
     waker: AtomicWaker,
     is_looking: AtomicBool,
 }
 
-/// Says that a part has something to do.
+/// Records that a part needs to be polled.
 struct PartWaker {
     is_rung: AtomicBool,
     task: Arc<Task>,
 }
 
 impl PartWaker {
-    /// A bell that is rung, and the waker that rings it.
+    /// Returns a flag that starts out woken, and the waker that sets it.
     fn rung(task: &Arc<Task>) -> (Arc<Self>, Waker) {
         let bell = Arc::new(Self { is_rung: AtomicBool::new(true), task: Arc::clone(task) });
         (Arc::clone(&bell), Waker::from(bell))
@@ -59,14 +60,14 @@ impl Wake for PartWaker {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        // Who looks at the bells does so once more after it said that it does not look any longer.
+        // No wakeup is lost: the task checks the flags once more after it clears `is_looking`.
         if !self.is_rung.swap(true, SeqCst) && !self.task.is_looking.load(SeqCst) {
             self.task.waker.wake();
         }
     }
 }
 
-/// A part and its bell.
+/// A future with its own waker.
 struct Part<T> {
     of: T,
     bell: Arc<PartWaker>,
@@ -83,19 +84,19 @@ impl<T> Part<T> {
         self.bell.is_rung.load(SeqCst)
     }
 
-    /// The part, if its bell was rung, and with what it is polled.
+    /// If the part was woken, clears the flag and returns the part with the context to poll it in.
     fn answer(&mut self) -> Option<(&mut T, Context<'_>)> {
         self.bell.is_rung.swap(false, SeqCst).then(|| (&mut self.of, Context::from_waker(&self.waker)))
     }
 }
 
-/// What can be told to come to its end.
+/// A connection that supports graceful shutdown.
 pub(crate) trait Graceful: Future {
-    /// No further streams; those that run come to their end.
+    /// Stops accepting streams, and lets the running ones finish.
     fn close(self: Pin<&mut Self>);
 }
 
-/// A connection with its streams, and what tells it to close.
+/// A connection with its streams and its shutdown signal.
 pub(crate) struct ConnectionTask<'a, C, U> {
     connection: Part<Pin<&'a mut C>>,
     closing: Part<Option<Pin<&'a mut U>>>,
@@ -106,7 +107,8 @@ pub(crate) struct ConnectionTask<'a, C, U> {
 }
 
 impl<'a, C: Graceful, U: Future<Output = ()>> ConnectionTask<'a, C, U> {
-    /// Runs `connection`, which leaves its streams at `begun` and what it writes in `output`, and closes it when `closing` ends.
+    /// Runs `connection`, which spawns its streams into `begun` and writes to `output`. Shuts it down gracefully when
+    /// `closing` completes.
     pub(crate) fn new(
         connection: Pin<&'a mut C>,
         (begun, output): (StartedStreams, BufferedSocket),
@@ -123,7 +125,7 @@ impl<'a, C: Graceful, U: Future<Output = ()>> ConnectionTask<'a, C, U> {
         }
     }
 
-    /// Looks at every part whose bell was rung.
+    /// Polls every part that was woken.
     fn round(&mut self) -> Poll<C::Output> {
         if let Some((streams, mut context)) = self.streams.answer() {
             while let Poll::Ready(Some(())) = Pin::new(&mut *streams).poll_next(&mut context) {}
@@ -149,7 +151,8 @@ impl<'a, C: Graceful, U: Future<Output = ()>> ConnectionTask<'a, C, U> {
         Poll::Pending
     }
 
-    /// Sends what the turn has written. If that must wait, the connection's bell rings when it can go on; an error shows itself to the connection, too.
+    /// Sends the buffered output. If the socket is not writable, the connection is woken once it is. The connection
+    /// also sees any write error.
     fn send(&self) {
         let _ = self.output.poll_send(&mut Context::from_waker(&self.connection.waker));
     }
@@ -160,8 +163,8 @@ impl<'a, C: Graceful, U: Future<Output = ()>> ConnectionTask<'a, C, U> {
 }
 
 impl<C, U> Drop for ConnectionTask<'_, C, U> {
-    /// Drops streams that began in the connection's last poll. Each holds a clone of `begun`, so they would leak, and
-    /// with them the services, which a graceful shutdown waits for.
+    /// Drops the streams that started in the connection's last poll. Each holds a clone of `begun`, so they would leak,
+    /// and with them the services, which a graceful shutdown waits for.
     fn drop(&mut self) {
         let streams = std::mem::take(&mut *self.begun.0.lock().unwrap_or_else(PoisonError::into_inner));
         drop(streams);
@@ -208,7 +211,7 @@ mod tests {
 
     use super::*;
 
-    /// Begins its streams when it is first polled, and ends once it is closed.
+    /// A mock that starts its streams on the first poll, and completes once it is closed.
     struct Connection {
         begun: StartedStreams,
         streams: Vec<Running>,
@@ -234,7 +237,7 @@ mod tests {
         }
     }
 
-    /// Runs these streams until `until` is told; how often the connection was looked at.
+    /// Runs the streams until `until` fires. Returns how often the connection was polled.
     async fn run(streams: Vec<Running>, until: oneshot::Receiver<()>) -> usize {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();

@@ -1,6 +1,6 @@
-//! What goes on on a connection after HTTP/1, once a request was answered with 101.
+//! Hands a connection to another protocol after an HTTP/1 `101 Switching Protocols` response.
 //!
-//! It runs in the task of the connection, which so keeps its place among those that the process can hold.
+//! The new protocol runs in the connection's task, so it keeps counting against the connection limit.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,12 +9,13 @@ use crate::transport::write_buffer::BufferedSocket;
 
 type Talk = Box<dyn FnOnce(BufferedSocket) -> Pin<Box<dyn Future<Output = ()> + Send>> + Send>;
 
-/// In the extensions of a request of HTTP/1: where its handler leaves what follows.
+/// HTTP/1 request extension in which a handler registers the protocol that follows.
 #[derive(Clone, Default)]
 pub(crate) struct Takeover(Arc<Mutex<Option<Talk>>>);
 
 impl Takeover {
-    /// Leaves what gets the socket when the answer is sent and HTTP is over. Clients say nothing before they have that answer.
+    /// Registers the handler that gets the socket once the response is sent and HTTP has finished. Clients send nothing
+    /// before they receive that response.
     pub(crate) fn leave<F: Future<Output = ()> + Send + 'static>(
         &self,
         talk: impl FnOnce(BufferedSocket) -> F + Send + 'static,
@@ -23,7 +24,7 @@ impl Takeover {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(talk);
     }
 
-    /// What was left, if anything.
+    /// Takes the registered handler, if any.
     pub(crate) fn take(&self) -> Option<Talk> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
     }

@@ -4,12 +4,12 @@
 
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 
-/// prost refuses deeper messages.
+/// prost rejects more deeply nested messages.
 const DEPTH_MAX: usize = 50;
 /// `RequestOp.request_txn`.
 const NESTED_TXN: u32 = 4;
 
-/// The size of a transaction with those inside it.
+/// The size of a transaction, including nested transactions.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(super) struct TxnShape {
     /// All comparisons and operations.
@@ -19,7 +19,7 @@ pub(super) struct TxnShape {
 }
 
 impl TxnShape {
-    /// Of an encoded `TxnRequest`. Counting ends where it is malformed, as decoding does.
+    /// Measures an encoded `TxnRequest`. Like decoding, counting stops where the input is malformed.
     pub(super) fn of(txn: &[u8]) -> Self {
         Self::at_depth(txn, 0)
     }
@@ -43,14 +43,14 @@ impl TxnShape {
     }
 }
 
-/// The length-delimited fields of a message, with their numbers, which begin at 1.
+/// The length-delimited fields of a message, with their field numbers (starting at 1).
 fn messages(mut bytes: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     std::iter::from_fn(move || {
         while !bytes.is_empty() {
             let (number, kind) = decode_key(&mut bytes).ok()?;
             if kind == WireType::LengthDelimited {
                 let length = usize::try_from(decode_varint(&mut bytes).ok()?).ok()?;
-                // A truncated field counts with what is there, since the decoder builds that before it fails.
+                // A truncated field counts with the bytes present, since the decoder builds those before it fails.
                 return Some((number, bytes.split_off(..length.min(bytes.len()))?));
             }
             skip_field(kind, number, &mut bytes, DecodeContext::default()).ok()?;

@@ -1,4 +1,5 @@
-//! What a client still sends when its answer is ready. Some listen only when they have sent everything, and lose an answer that comes before.
+//! Drains the unread request body before the response is sent. Some clients read only after they have sent everything,
+//! and would lose an earlier response.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,12 +11,11 @@ use axum::http::Request;
 use http_body::{Frame, SizeHint};
 use http_body_util::BodyExt as _;
 
-/// What is taken at most, as in Go.
+/// The most bytes that are drained, as in Go.
 const UNREAD_BYTES_MAX: usize = 256 << 10;
-/// How long at most.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// A body that is left to whoever answers, until that one leaves it.
+/// A request body that is shared with the handler, so that it can be drained after the handler drops it.
 struct Lent(Arc<Mutex<Body>>);
 
 impl HttpBody for Lent {
@@ -35,7 +35,7 @@ impl HttpBody for Lent {
     }
 }
 
-/// Has a request answered, and gives the answer when the client has sent all that nobody reads any more, or more than is taken.
+/// Runs the handler, and returns its response once the rest of the body has been drained or a drain limit is reached.
 pub(crate) async fn answer<F: Future>(request: Request<Body>, answer: impl FnOnce(Request<Body>) -> F) -> F::Output {
     if request.body().is_end_stream() {
         return answer(request).await;
@@ -43,7 +43,7 @@ pub(crate) async fn answer<F: Future>(request: Request<Body>, answer: impl FnOnc
     let (head, body) = request.into_parts();
     let body = Arc::new(Mutex::new(body));
     let answered = answer(Request::from_parts(head, Body::new(Lent(Arc::clone(&body))))).await;
-    // Whoever answers while it reads has it still.
+    // A handler that streams its response while reading still holds the body.
     if let Some(body) = Arc::into_inner(body) {
         let body = body.into_inner().unwrap_or_else(PoisonError::into_inner);
         let _ = tokio::time::timeout(PATIENCE, take(body)).await;
@@ -51,7 +51,7 @@ pub(crate) async fn answer<F: Future>(request: Request<Body>, answer: impl FnOnc
     answered
 }
 
-/// Takes what is left of a body, up to a bound.
+/// Discards the rest of a body, up to the size limit.
 pub(crate) async fn take(mut body: Body) {
     let mut left = UNREAD_BYTES_MAX;
     while let Some(Ok(frame)) = body.frame().await {
@@ -73,7 +73,8 @@ mod tests {
 
     const PIECE: &[u8] = &[b'x'; 1 << 10];
 
-    /// How many pieces of so many are taken when the answer is there, to a request of which the first ones were read.
+    /// Returns how many of the body's `pieces` were consumed by the time of the response, if the handler reads the
+    /// first `read`.
     async fn taken(pieces: usize, read: usize) -> usize {
         let taken = Arc::new(AtomicUsize::new(0));
         let counted = Arc::clone(&taken);

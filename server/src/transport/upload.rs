@@ -1,4 +1,4 @@
-//! Requests that have arrived in part: their timeout, and their charge where their length is unknown.
+//! Timeouts for partially received requests, and memory charges for those of unknown length.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -11,7 +11,7 @@ use tonic::Status;
 
 /// How long a request may stall, and how long the first bytes may take.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// The slowest upload that may go on after that.
+/// The minimum average upload rate after that.
 const BYTES_PER_SECOND_MIN: u64 = 4 << 10;
 /// The memory of a request without its message: its stream, its headers and its future.
 pub(crate) const REQUEST_BYTES: usize = 2 << 10;
@@ -28,7 +28,7 @@ impl UploadTimer {
         Self { began: Instant::now(), received: 0, timer: Box::pin(tokio::time::sleep(STALL_TIMEOUT)) }
     }
 
-    /// Ready when the message, of which `received` bytes are there, has timed out.
+    /// Ready when the message, of which `received` bytes have arrived, has timed out.
     pub(crate) fn poll(&mut self, received: usize, context: &mut Context<'_>) -> Poll<Status> {
         if std::mem::replace(&mut self.received, received) < received {
             let earned = self.began + Duration::from_secs(received as u64 / BYTES_PER_SECOND_MIN);
@@ -50,7 +50,7 @@ impl Upload {
         Self { memory, current: None }
     }
 
-    /// To be polled while more of the message is awaited. Ready when the request must be refused.
+    /// Poll this while waiting for more of the message. Ready when the request must be rejected.
     pub(crate) fn poll_refusal(&mut self, received: usize, context: &mut Context<'_>) -> Poll<Status> {
         let (timer, charge) =
             self.current.get_or_insert_with(|| (UploadTimer::start(), self.memory.open(Consumer::Requests)));
@@ -62,7 +62,7 @@ impl Upload {
         timer.poll(received, context)
     }
 
-    /// The message is complete.
+    /// Releases the timer and the charge once the message is complete.
     pub(crate) fn finish(&mut self) {
         self.current = None;
     }

@@ -1,7 +1,8 @@
-//! What a connection writes in one turn, gathered into one write.
+//! Coalesces everything that a connection writes during one poll into a single write.
 //!
-//! h2 hands over every frame of more than 256 bytes apart, and flushes before the next one. Here frames wait in a buffer until the connection's turn is over, or the buffer is full.
-//! Once HTTP is over, nobody takes turns any more, and what is flushed leaves.
+//! h2 writes every frame over 256 bytes separately, and flushes before the next one. Here frames are buffered until the
+//! connection's poll ends or the buffer is full. Once HTTP has finished, no such poll drives the socket any more, so a
+//! flush sends immediately.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -17,17 +18,16 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::transport::pings::Pings;
 use crate::transport::sockets::Connection;
 
-/// What waits at most.
 const GATHERED_MAX: usize = 64 * 1024;
 
-/// How long a client that was sent away may take to go.
+/// How long to wait for a client to disconnect after a GOAWAY.
 const FAREWELL: Duration = Duration::from_secs(1);
 
-/// A socket whose writes wait for [`BufferedSocket::poll_send`].
+/// A socket whose writes are buffered until [`BufferedSocket::poll_send`].
 #[derive(Clone)]
 pub(crate) struct BufferedSocket {
     shared: Arc<Mutex<Shared>>,
-    /// Streams that are open.
+    /// The number of open streams.
     streams: Arc<AtomicUsize>,
 }
 
@@ -35,31 +35,32 @@ struct Shared {
     socket: Connection,
     waiting: BytesMut,
     pings: Pings,
-    /// Whether the client pinged too often, and was told to go.
+    /// Whether the client was sent a GOAWAY for pinging too often.
     is_leaving: bool,
-    /// Whether a flush is one.
+    /// Whether a flush sends the buffer. Otherwise it is a no-op.
     flushes: bool,
 }
 
 impl BufferedSocket {
-    /// Who has a stream open may ping as often as `least` says.
+    /// `least` is the minimum ping interval for a client with open streams.
     pub(crate) fn new(socket: Connection, least: Duration) -> Self {
         let pings = Pings::new(least);
         let shared = Shared { socket, waiting: BytesMut::new(), pings, is_leaving: false, flushes: false };
         Self { shared: Arc::new(Mutex::new(shared)), streams: Arc::default() }
     }
 
-    /// So many streams are open.
+    /// Sets the number of open streams.
     pub(crate) fn set_streams(&self, streams: usize) {
         self.streams.store(streams, Ordering::Relaxed);
     }
 
-    /// One more is, until they are counted again. Answers how many were open before.
+    /// Counts one more open stream until the next recount. Returns the previous count.
     pub(crate) fn add_stream(&self) -> usize {
         self.streams.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Gives a client that was sent away the time to read why: a connection that is closed on unread bytes takes back what was said last.
+    /// After a GOAWAY, drains the input so that the client can read the reason. Closing a socket with unread input
+    /// resets the connection, which discards the last data sent.
     pub(crate) async fn see_off(self) {
         if !self.lock().is_leaving {
             return;
@@ -73,18 +74,19 @@ impl BufferedSocket {
         let _ = tokio::time::timeout(FAREWELL, async { while poll_fn(&mut is_there).await {} }).await;
     }
 
-    /// Sends what waits. Ready: nothing waits any more.
+    /// Sends the buffered bytes. Ready once the buffer is empty.
     ///
     /// # Errors
-    /// The other side is gone.
+    /// The peer has disconnected.
     pub(crate) fn poll_send(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.lock().poll_send(context)
     }
 
-    /// Sends what waits, and from now on whatever is flushed. hyper leaves the last answer to a client that asked for another protocol, be it a refusal, to who goes on.
+    /// Sends the buffered bytes, and makes later flushes take effect. After an upgrade request, even a rejected one,
+    /// hyper leaves sending the last response to the socket's next owner.
     ///
     /// # Errors
-    /// The other side is gone.
+    /// The peer has disconnected.
     pub(crate) async fn let_flush(&self) -> io::Result<()> {
         self.lock().flushes = true;
         poll_fn(|context| self.poll_send(context)).await
@@ -106,7 +108,7 @@ impl Shared {
         }
         // An idle connection holds no buffer.
         self.waiting = BytesMut::new();
-        // By TLS, the last records may still wait for the other side.
+        // With TLS, the last records may still be buffered.
         Pin::new(&mut self.socket).poll_flush(context)
     }
 }
@@ -166,7 +168,7 @@ impl AsyncWrite for BufferedSocket {
         true
     }
 
-    /// What waits is sent at the end of the turn, if there are any.
+    /// A no-op while HTTP is running: the buffer is sent at the end of the connection's poll.
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut shared = self.lock();
         if shared.flushes { shared.poll_send(context) } else { Poll::Ready(Ok(())) }

@@ -1,8 +1,8 @@
 //! Encodes the events of one delivery as gRPC messages, a frame at a time.
 //!
-//! A message begins with its length, so its events are walked twice: to measure it, and to write it. Between two
-//! frames only a position is kept, and the previous values for which the budget has space. A response of any size
-//! therefore takes constant memory, however slow its client is.
+//! A message starts with its length, so its events are traversed twice: to measure it, and to write it. Between two
+//! frames only a position is kept, plus the previous values that fit in the budget. A response of any size therefore
+//! takes constant memory, however slow its client is.
 
 use std::collections::VecDeque;
 
@@ -25,12 +25,12 @@ use crate::respond::reply::key_value;
 const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
 /// The key of `WatchResponse.events`: field 11, length-delimited.
 const EVENTS_KEY: u8 = 11 << 3 | 2;
-/// The most frames of one event. It may have to be read from the store again for each.
+/// The most frames that one event is split into. Each frame may require reading it from the store again.
 const PARTS_MAX: usize = 16;
 /// What `fragment: true` adds to a response.
 const FRAGMENT_FLAG_BYTES: usize = 2;
 
-/// How far a call has come.
+/// The outcome of one write step.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Written {
     /// Call it again.
@@ -45,15 +45,15 @@ pub(super) enum Written {
     Interrupted,
 }
 
-/// One delivery on its way to the client.
+/// Encodes one delivery for the client.
 pub(super) struct EventWriter {
     /// The response without its events. `fragment` is set once a fragment has been sent.
     response: WatchResponse,
     /// The first event that is not completely written.
     events: QueuedEvents,
-    /// `None` unless the watcher asked for previous values.
+    /// `None` unless the watcher requested previous values.
     previous: Option<PreviousValues>,
-    /// The size at which responses are fragmented, if the watcher asked for that.
+    /// The size at which responses are fragmented, if the watcher requested fragmentation.
     fragment_bytes: Option<usize>,
     /// The length of the event that did not fit into the last fragment.
     cut_at: Option<usize>,
@@ -70,14 +70,14 @@ struct Measurement {
     ahead: QueuedEvents,
     events: usize,
     bytes: usize,
-    /// Of each event, only if the response may be fragmented.
+    /// The size of each event; recorded only if the response may be fragmented.
     sizes: Vec<usize>,
 }
 
 struct OpenMessage {
     events_left: usize,
     bytes_left: usize,
-    /// The bytes of the next event that are written already, and its length.
+    /// The bytes already written of the next event, and its total length.
     partial: Option<(usize, usize)>,
 }
 
@@ -93,10 +93,10 @@ impl PreviousValues {
         Self { cached: VecDeque::new(), charge }
     }
 
-    /// Keeps the value of the `nth` event if all earlier ones are kept and the budget has space.
+    /// Caches the value for the `nth` event if all earlier ones are cached and the budget has space.
     fn offer(&mut self, nth: usize, value: Option<KeyValue>) {
         let bytes = cached_bytes(&value);
-        // Only the first value is urgent: a large revision must not take the share from other watchers.
+        // Only the first value has high priority: a large revision must not take the share from other watchers.
         let priority = if nth == 0 { Priority::High } else { Priority::Low };
         let is_modest = nth == 0 || self.charge.bytes() + bytes <= self.charge.limit(priority) / 8;
         if self.cached.len() == nth && is_modest && self.charge.try_grow(bytes, priority) {
@@ -130,7 +130,7 @@ impl EventWriter {
         self.response.watch_id
     }
 
-    /// Does one bounded step, and appends to `out` until it has `frame_bytes`.
+    /// Performs one bounded step, appending to `out` until it holds `frame_bytes`.
     pub(super) fn write<B: Backend>(
         &mut self,
         reader: &EventReader<'_, B>,
@@ -169,7 +169,7 @@ impl EventWriter {
             OpenMessage { bytes_left: 1.., .. } => Written::Interrupted,
             _ if self.response.fragment => {
                 if let Some(previous) = &mut self.previous {
-                    // What is left belongs to the events at which the fragment was cut.
+                    // The remaining values belong to events that did not fit into this fragment.
                     previous.charge.shrink_to(previous.cached.iter().map(cached_bytes).sum());
                 }
                 self.stage = Stage::measuring(&self.events);
@@ -179,7 +179,8 @@ impl EventWriter {
         })
     }
 
-    /// One step of measuring the next message. `None`: the message is open, and its head is written.
+    /// Performs one step of measuring the next message. Returns `None` once the message is open and its head is
+    /// written.
     fn measure<B: Backend>(
         &mut self,
         reader: &EventReader<'_, B>,
@@ -235,7 +236,7 @@ pub(super) fn write_head(response: &WatchResponse, event_bytes: usize, out: &mut
     response.encode_raw(out);
 }
 
-/// The previous value for the `nth` unwritten event, if the watcher asked for it.
+/// The previous value for the `nth` unwritten event, if the watcher requested it.
 fn previous_value<B: Backend>(
     previous: Option<&PreviousValues>,
     nth: usize,
@@ -257,7 +258,7 @@ fn event(change: &Change, prev: Option<KeyValue>) -> Event {
     Event { r#type: kind as i32, kv: Some(key_value(change.kv.clone())), prev_kv: prev.map(key_value) }
 }
 
-/// What an event adds to a response.
+/// The bytes that an event adds to a response.
 fn field_length(event: &Event) -> usize {
     let length = event.encoded_len();
     1 + prost::length_delimiter_len(length) + length

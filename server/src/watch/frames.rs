@@ -35,15 +35,15 @@ pub(crate) struct Frames<B: Backend> {
     reading: JoinHandle<()>,
     watchers: BTreeMap<i64, Watcher>,
     writer: Option<EventWriter>,
-    /// Ends the stream after the frame that was gathered before it.
+    /// Ends the stream after the frame that was being filled when the error occurred.
     failure: Option<Status>,
-    /// Other tasks run before the next step of a large response.
+    /// Whether to yield before the next step of a large response.
     must_yield: bool,
 }
 
 struct Watcher {
     registration: Box<Registration>,
-    /// The client was told that the watcher is cancelled, so whatever is still queued for it is dropped.
+    /// The client was notified that the watcher is cancelled, so anything still queued for it is dropped.
     is_cancelled: bool,
 }
 
@@ -86,7 +86,7 @@ impl<B: Backend> Frames<B> {
         Poll::Ready(Ok(()))
     }
 
-    /// The response to a message, unless it has none or its events are left to the writer.
+    /// Returns the response for a message. `None` if it has none, or if its events were handed to the writer.
     fn take(&mut self, message: Message) -> Option<WatchResponse> {
         match message {
             Message::Created { id, revision, registration } => {

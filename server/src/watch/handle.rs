@@ -1,4 +1,5 @@
-//! What services use of the fan-out: they open streams and pass their clients' wishes on, each with a credit of its stream.
+//! The services' interface to the fan-out: opens streams and forwards client requests, each holding one of its stream's
+//! credits.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,30 +23,29 @@ const STREAM_BYTES: usize = 8 << 10;
 /// A request to the fan-out.
 #[derive(Debug)]
 pub(super) enum FanoutRequest {
-    /// Of a stream.
+    /// A command from one stream.
     Stream { stream: StreamId, wish: StreamCommand },
-    /// For a page of what is watched.
+    /// Lists one page of the watched ranges.
     Ranges { after: u64, answer: oneshot::Sender<Vec<WatchedRange>> },
 }
 
-/// What a stream wants.
 #[derive(Debug)]
 pub(super) enum StreamCommand {
-    /// To be there.
+    /// Registers the stream.
     Open { outbox: Arc<Outbox>, wants_leader: bool },
-    /// A watcher.
+    /// Creates a watcher.
     Create(JudgedWatch, Credit),
-    /// A watcher less.
+    /// Cancels a watcher.
     Cancel(i64, Credit),
-    /// To know how far its watchers are.
+    /// Requests a progress notification.
     Progress(Credit),
 }
 
-/// The fan-out is gone: the member is stopping.
+/// The fan-out has exited because the member is stopping.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct FanoutStopped;
 
-/// The services' end of the fan-out. Clones share it.
+/// The services' handle to the fan-out. Clones refer to the same fan-out.
 #[derive(Clone, Debug)]
 pub struct FanoutHandle {
     asks: mpsc::Sender<FanoutRequest>,
@@ -55,7 +55,7 @@ pub struct FanoutHandle {
     last: Arc<AtomicU64>,
 }
 
-/// One open stream: the end of it that takes requests.
+/// The request side of an open watch stream.
 #[derive(Debug)]
 pub(crate) struct WatchStreamHandle {
     stream: StreamId,
@@ -78,20 +78,19 @@ impl FanoutHandle {
         &self.limits
     }
 
-    /// What is counted.
+    /// The watch metrics.
     #[must_use]
     pub fn counts(&self) -> &Counts {
         &self.line.counts
     }
 
-    /// A page of what is watched, behind the range with this id.
+    /// Returns one page of the watched ranges, starting after the range with ID `after`.
     pub(crate) async fn ranges(&self, _: &Administrator, after: u64) -> Result<Vec<WatchedRange>, FanoutStopped> {
         let (answer, answered) = oneshot::channel();
         self.asks.send(FanoutRequest::Ranges { after, answer }).await.map_err(|_| FanoutStopped)?;
         answered.await.map_err(|_| FanoutStopped)
     }
 
-    /// Opens a stream.
     pub(crate) async fn open(&self, wants_leader: bool) -> Result<WatchStreamHandle, Status> {
         let charge = self.memory.try_charge(Consumer::Watchers, STREAM_BYTES);
         let charge = charge.ok_or_else(|| overload::over_budget(&self.memory, Consumer::Watchers))?;

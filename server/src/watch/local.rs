@@ -1,6 +1,7 @@
-//! A watcher of the server itself: how a service waits for changes on behalf of its caller, whose rights are looked at as for any watcher.
+//! An in-process watcher, with which a service waits for changes on behalf of its caller. Permissions are checked as
+//! for any watcher.
 //!
-//! It has a stream of the fan-out of its own, with the same bounds as a client's, and ends when it is dropped.
+//! It has its own fan-out stream, with the same limits as a client's, and is cancelled on drop.
 
 use std::future::poll_fn;
 
@@ -18,17 +19,16 @@ use crate::context::ServerContext;
 use crate::overload;
 use crate::status::{self, Refused};
 
-/// One watcher.
 pub(crate) struct LocalWatcher<'a, B> {
     member: &'a ServerContext<B>,
     stream: WatchStreamHandle,
     registration: Option<Box<Registration>>,
-    /// Events that are not read to their end, with the revision of their delivery.
+    /// Events that are not fully read yet, with the revision of their delivery.
     unread: Option<(i64, QueuedEvents)>,
 }
 
 impl<B: Backend> ServerContext<B> {
-    /// Creates a watcher. With `wants_leader`, it ends when there is no leader for long.
+    /// Creates a watcher. With `wants_leader`, it fails after a prolonged period without a leader.
     ///
     /// # Errors
     /// The member is stopping.
@@ -47,10 +47,11 @@ impl<B: Backend> ServerContext<B> {
 }
 
 impl<B: Backend> LocalWatcher<'_, B> {
-    /// Waits for the next changes, and says at which revision they were told. `None`: what comes next was compacted.
+    /// Waits for the next changes, and returns them with the revision of their delivery. `None` if the next revision
+    /// was compacted.
     ///
     /// # Errors
-    /// The caller may not watch this, or there is no leader.
+    /// The caller lacks permission to watch the range, or there is no leader.
     pub(crate) async fn next(&mut self) -> Result<Option<(i64, Vec<Change>)>, Status> {
         loop {
             if let (Some((revision, mut events)), Some(registration)) = (self.unread.take(), &self.registration) {

@@ -1,10 +1,16 @@
-//! The fan-out: one task that owns all watchers, reads what happened, and hands it to the streams that want it.
+//! The watch fan-out: a single task that owns all watchers, reads new revisions, and delivers them to the matching
+//! streams.
 //!
-//! Apply adds to a shared log and rings once per batch; it never waits for anyone here. This task offers the news to followers, brings laggards up in
-//! bounded chunks between two looks at the news, answers requests, and ticks. A stream whose client does not read costs the others nothing: its outbox is full,
-//! its watchers lag, and when it drains they go on at their cursors.
+//! Apply appends to a shared buffer and sends one wakeup per batch; it never waits for this task. The task sends new
+//! revisions to synced watchers, catches up unsynced watchers in bounded chunks between those passes, serves requests,
+//! and runs timers. A stream whose client stops reading does not affect the others: its outbox fills up, its watchers
+//! become unsynced, and they resume from their cursors once it drains.
 //!
-//! Reading order: [`handle`] (what services use), [`outbox`] (one stream's queue), this file, then `queued`, `frames` and `event_writer` (from the queue to the wire); `local` has watchers of the server's own. The rules are [`detcd_core::watch`].
+//! - [`handle`]: the interface for services
+//! - [`outbox`]: the queue of one stream
+//! - `queued`, `frames`, `event_writer`: from the queue to the wire
+//! - `local`: in-process watchers
+//! - [`detcd_core::watch`]: the watch semantics
 
 mod event_writer;
 pub(crate) mod frames;
@@ -41,13 +47,13 @@ use self::pacing::CatchUpPacing;
 use self::queued::Sharing;
 use crate::status::Refused;
 
-/// Looks for a leader that must fail before streams that want one end (etcd's number).
+/// Consecutive failed leader checks after which streams that require a leader are closed. Same as etcd.
 const LEADERLESS_MAX: u32 = 3;
 
-/// The part of a chunk that laggards get while much waits for clients already.
+/// Divisor for the chunk size of unsynced watchers while queued events use up the memory budget.
 const CROWDED_PART: usize = limits::WATCH_CHUNK_BYTES / limits::WATCH_STEP_BYTES;
 
-/// Revisions that are taken from the store's log at once.
+/// How many revisions are fetched from the store's recent-revision buffer at once.
 const LOOK: usize = 16;
 
 /// A revision with more rows than this many chunks is not held in memory.
@@ -55,40 +61,39 @@ const LARGE_REVISION_CHUNKS: usize = 4;
 /// The memory of a watcher, apart from its keys.
 const WATCHER_BYTES: usize = 1024;
 
-/// Watched ranges that are listed at once.
 const RANGES_PER_PAGE: usize = 1_000;
-/// The id that stands for all watchers of a stream, and for none.
+/// The watch ID of a response that applies to all watchers of a stream, or to none.
 const NO_ID: i64 = -1;
 
-/// How the fan-out behaves.
+/// The fan-out's configuration.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Settings {
-    /// The time between two reports of progress to a watcher that wants them; up to a tenth is added for each stream.
+    /// The interval between progress notifications for watchers that request them. Each stream adds up to 10% jitter.
     pub progress_interval: Duration,
-    /// The time between two looks for a leader.
+    /// The interval between leader checks.
     pub election: Duration,
-    /// What it may use.
     pub limits: Limits,
 }
 
-/// What the fan-out may use. The defaults are the bounds of [`limits`]; simulations use smaller ones.
+/// The fan-out's resource limits. The defaults come from [`limits`]; simulations use smaller ones.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Limits {
-    /// Bytes of the newest revisions.
+    /// Bytes of recent revisions that are kept in memory.
     pub recent_bytes: usize,
-    /// Of each stream.
+    /// The outbox size of each stream.
     pub outbox: OutboxSize,
-    /// What laggards are given at once.
+    /// The most that unsynced watchers are sent at once.
     pub chunk: ChunkSize,
-    /// Bytes at which a response is cut for who wants that. `None`: where etcd cuts, half a megabyte beyond the largest request.
+    /// The size at which responses are fragmented, for watchers that request it. `None` uses etcd's value: the request
+    /// size limit plus 512 KiB.
     pub fragment_bytes: Option<usize>,
 }
 
 impl Limits {
-    /// The limits within a memory budget.
+    /// Derives the limits from a memory budget.
     #[must_use]
     pub fn within(shares: &Shares) -> Self {
-        // Half for recent revisions. A chunk may end with a revision of its own size, so it gets a quarter.
+        // Half goes to recent revisions. A chunk may overshoot by a revision of its own size, so it gets a quarter.
         let cache = shares.get(Consumer::WatchCache);
         Self {
             recent_bytes: limits::WATCH_RECENT_BYTES_MAX.min(cache / 2),
@@ -103,7 +108,7 @@ impl Limits {
         (self.outbox.bytes / 128).max(128)
     }
 
-    /// What a stream reads from the store at once. Rows that do not fit into the frame are read again.
+    /// How much a stream reads from the store at once. Rows that do not fit into the frame are read again.
     fn stream_step(&self) -> ChunkSize {
         ChunkSize { rows: self.chunk.rows.min(128), bytes: self.frame_bytes() }
     }
@@ -121,7 +126,7 @@ pub struct Fanout<B> {
     driver: DriverHandle,
     watchers: Watchers,
     streams: BTreeMap<StreamId, Client>,
-    /// When streams with watchers that want reports are due.
+    /// The due times of periodic progress notifications, by stream.
     ticks: BTreeSet<(Instant, StreamId)>,
     leader: LeaderCheck,
     asks: mpsc::Receiver<FanoutRequest>,
@@ -132,36 +137,37 @@ pub struct Fanout<B> {
     faults: mpsc::Sender<Fault>,
 }
 
-/// What is done step by step, and when the next step is due.
+/// Incremental work in progress, and when its next step is due.
 struct Steps<B> {
-    /// When followers get the next news.
+    /// When synced watchers are next sent new revisions.
     news_due: Instant,
-    /// The chunk that is being read for laggards, and how large it may become.
+    /// The chunk being read for unsynced watchers, and its size limit.
     reading: Option<(HistoryRead<B>, ChunkSize)>,
     /// The large revision that is being scanned instead, and its next row.
     scanning: Option<(LargeRevision, Revision)>,
     pace: CatchUpPacing,
-    /// Streams that asked how far their watchers are, and what was written then, which is offered first.
+    /// Pending progress requests, each with the store revision at the time of the request. That revision must be
+    /// delivered first.
     asked: VecDeque<(i64, StreamId)>,
     alarm: Alarm,
 }
 
-/// One stream.
+/// The fan-out's state for one stream.
 struct Client {
     outbox: Arc<Outbox>,
     wants_leader: bool,
-    /// When its ticks began, and how far apart they are.
+    /// The origin and period of the stream's progress ticks.
     opened: Instant,
     interval: Duration,
     next_tick: Option<Instant>,
-    /// The watcher that was told of progress last.
+    /// The last watcher that was sent a progress notification.
     reported: i64,
-    /// A request for progress that waits, and what the stream has asked since: its answers come in the order of its requests. At most as
-    /// many as it has credits.
+    /// A pending progress request, and the stream's later commands, which wait so that responses stay in request order.
+    /// Bounded by the stream's credits.
     waiting: VecDeque<StreamCommand>,
 }
 
-/// The look for a leader, while some stream wants one.
+/// The periodic leader check. Active while any stream requires a leader.
 #[derive(Default)]
 struct LeaderCheck {
     due: Option<Instant>,
@@ -169,7 +175,7 @@ struct LeaderCheck {
 }
 
 impl<B: Backend> Fanout<B> {
-    /// A fan-out over `store`, and the services' end of it. A failure of the machine goes to `faults`.
+    /// Creates a fan-out over `store`, and the services' handle to it. Fatal local errors are sent to `faults`.
     #[must_use]
     pub fn new(
         store: Store<B>,
@@ -205,25 +211,25 @@ impl<B: Backend> Fanout<B> {
         (fanout, handle)
     }
 
-    /// Runs until every service is gone, or the machine fails.
+    /// Runs until all handles are dropped or a fatal local error occurs.
     pub async fn run(mut self) {
         loop {
             let Some(ask) = self.wait().await else { return };
             if let Err(fault) = self.turn(ask) {
-                // If the queue is full, another fault is already ending the member.
+                // If the queue is full, another fault is already stopping the member.
                 let _ = self.faults.try_send(fault);
                 return;
             }
         }
     }
 
-    /// Waits for something to do: a request, or something else (`Some(None)`). `None`: nobody will ask again.
+    /// Waits for work: a request, or anything else (`Some(None)`). Returns `None` once all handles are dropped.
     async fn wait(&mut self) -> Option<Option<FanoutRequest>> {
         let lags = self.steps.reading.is_some() || self.steps.scanning.is_some() || self.watchers.wanted().is_some();
         let follows = self.watchers.position() < self.known();
         let is_due = |now| follows && self.steps.news_due <= now || lags && self.steps.pace.is_due(now);
         if (follows || lags) && is_due(Instant::now()) {
-            // Others get their turn between two steps.
+            // Yield between steps.
             tokio::task::yield_now().await;
             return Some(None);
         }
@@ -239,12 +245,12 @@ impl<B: Backend> Fanout<B> {
         }
     }
 
-    /// The revision that watchers should be offered everything up to.
+    /// The revision up to which events should be delivered.
     fn known(&self) -> i64 {
         if self.streams.is_empty() { self.watchers.position() } else { self.store.current() }
     }
 
-    /// Everything that is ready, in bounded parts.
+    /// Performs one bounded batch of each kind of work that is ready.
     fn turn(&mut self, first: Option<FanoutRequest>) -> Result<(), Fault> {
         self.take_turns();
         let mut ask = first;
@@ -255,7 +261,7 @@ impl<B: Backend> Fanout<B> {
         let mut now = Instant::now();
         self.advance(now);
         self.report_asked();
-        // A scan takes no rests: every watcher of the member may be waiting behind it.
+        // A scan is not paced, because all of the member's watchers may be waiting behind it.
         if let Some((scan, next)) = self.steps.scanning.take() {
             self.scan(scan, next)?;
         } else if self.steps.pace.is_due(now) {
@@ -271,7 +277,7 @@ impl<B: Backend> Fanout<B> {
         Ok(())
     }
 
-    /// What streams have told: they are gone, or have room again.
+    /// Handles the streams that have closed or drained.
     fn take_turns(&mut self) {
         let turns = self.line.take();
         for stream in turns.closed {
@@ -286,7 +292,7 @@ impl<B: Backend> Fanout<B> {
         let (stream, wish) = match ask {
             FanoutRequest::Stream { stream, wish } => (stream, wish),
             FanoutRequest::Ranges { after, answer } => {
-                // Whoever asked may have left.
+                // The requester may be gone.
                 let _ = answer.send(self.watchers.ranges_after(after).take(RANGES_PER_PAGE).collect());
                 return;
             }
@@ -296,7 +302,7 @@ impl<B: Backend> Fanout<B> {
             return;
         }
         let (position, current) = (self.watchers.position(), self.store.current());
-        // A stream that is gone needs no answers.
+        // A closed stream needs no response.
         let Some(client) = self.streams.get_mut(&stream) else { return };
         let is_report = matches!(wish, StreamCommand::Progress(_));
         if !client.waiting.is_empty() || is_report && position < current {
@@ -309,7 +315,8 @@ impl<B: Backend> Fanout<B> {
         self.grant(stream, wish);
     }
 
-    /// Does what a stream wants. For a report of progress it has been offered what was written when it asked; none is made while a watcher of it lags or begins later.
+    /// Executes a stream's command. Before a progress request gets here, all revisions written before it have been
+    /// offered. No progress is reported while one of the stream's watchers is unsynced or starts at a future revision.
     fn grant(&mut self, stream: StreamId, wish: StreamCommand) {
         let Some(client) = self.streams.get(&stream) else { return };
         let outbox = Arc::clone(&client.outbox);
@@ -334,7 +341,7 @@ impl<B: Backend> Fanout<B> {
     }
 
     fn create(&mut self, stream: StreamId, create: Result<Create, WatchRefusal>, outbox: &Outbox, credit: Credit) {
-        // In this order: the compaction may not lie beyond what the watcher starts from.
+        // Read in this order, so that the compacted revision is never above the watcher's starting point.
         let compacted = self.store.compacted();
         let revision = self.store.current();
         let key_bytes = create.as_ref().map_or(0, |create| create.key.len() + create.range_end.len());
@@ -389,7 +396,7 @@ impl<B: Backend> Fanout<B> {
         }
     }
 
-    /// Offers followers the next news, if they are due.
+    /// Sends new revisions to synced watchers, if that is due.
     fn advance(&mut self, now: Instant) {
         if now < self.steps.news_due {
             return;
@@ -404,7 +411,8 @@ impl<B: Backend> Fanout<B> {
         self.steps.news_due = now + pacing::rest_after(offers, self.watchers.position() - from);
     }
 
-    /// Offers followers everything up to a revision, or as much of it as fits into a turn, the last revision whole. Tells how many offers it made.
+    /// Sends synced watchers all revisions up to `upto`, or as many whole revisions as fit into one batch. Returns the
+    /// number of offers.
     fn advance_to(&mut self, upto: i64) -> usize {
         let (offers, mut offer) = (Cell::new(0), offer(&self.streams, self.driver.memory()));
         let mut offer = |delivery| {
@@ -428,7 +436,8 @@ impl<B: Backend> Fanout<B> {
         offers.get()
     }
 
-    /// Grants what waited for news that have been offered now: a stream's request for progress, and what it asked then, up to the next one.
+    /// Executes the progress requests whose revisions have now been offered, each followed by the stream's deferred
+    /// commands up to its next progress request.
     fn report_asked(&mut self) {
         let position = self.watchers.position();
         while let Some((_, stream)) = self.steps.asked.pop_front_if(|(behind, _)| *behind <= position) {
@@ -445,13 +454,13 @@ impl<B: Backend> Fanout<B> {
         waiting.pop_front_if(|wish| is_first || !matches!(wish, StreamCommand::Progress(_)))
     }
 
-    /// One step for laggards.
+    /// Performs one catch-up step for unsynced watchers.
     fn catch_up(&mut self) -> Result<(), Fault> {
         self.watchers.on_compacted(self.store.compacted(), &mut offer(&self.streams, self.driver.memory()));
         let allowed = self.chunk_size();
         let (mut reading, size) = match self.steps.reading.take() {
             Some((reading, size)) if size.bytes <= allowed.bytes => (reading, size),
-            // Also if so many laggards have come meanwhile that it would be too large.
+            // Also restarts a read that has become too large because more watchers are now unsynced.
             _ => {
                 let Some(from) = self.watchers.wanted() else { return Ok(()) };
                 let chunk = self.settings.limits.chunk;
@@ -466,13 +475,13 @@ impl<B: Backend> Fanout<B> {
             Step::TooLarge(revision) => {
                 self.steps.scanning = Some((self.watchers.begin_large(revision), Revision::new(revision, 0)));
             }
-            // The next step ends whoever needed it.
+            // The next step cancels the watchers that needed it.
             Step::Compacted => {}
         }
         Ok(())
     }
 
-    /// One step through a revision that is too large for a chunk.
+    /// Performs one step of scanning a revision that is too large for a chunk.
     fn scan(&mut self, mut scan: LargeRevision, next: Revision) -> Result<(), Fault> {
         let step = ChunkSize { rows: self.settings.limits.chunk.rows, bytes: limits::WATCH_STEP_BYTES };
         let read = self.store.changes(next, Revision::end_of(scan.revision()), step)?;
@@ -488,7 +497,8 @@ impl<B: Backend> Fanout<B> {
         Ok(())
     }
 
-    /// How much laggards are given at once. etcd gives a thousand revisions however large they are; here less, unless there is room for a whole chunk for each of them.
+    /// The most that unsynced watchers are sent at once. etcd sends 1000 revisions regardless of their size. Here the
+    /// chunk shrinks unless the budget has space for a full chunk per unsynced watcher.
     fn chunk_size(&self) -> ChunkSize {
         if mutated!(ChunkUnbounded) {
             return ChunkSize { rows: usize::MAX, bytes: usize::MAX };
@@ -499,7 +509,7 @@ impl<B: Backend> Fanout<B> {
         ChunkSize { bytes: if is_crowded { chunk.bytes / CROWDED_PART } else { chunk.bytes }, ..chunk }
     }
 
-    /// Sets the next tick of a stream that has watchers to report on.
+    /// Schedules a stream's next tick, if any of its watchers requested progress notifications.
     fn schedule(&mut self, stream: StreamId, now: Instant) {
         let Some(client) = self.streams.get_mut(&stream) else { return };
         if client.next_tick.is_some() || !self.watchers.reports(stream) {
@@ -512,14 +522,14 @@ impl<B: Backend> Fanout<B> {
         self.ticks.insert((due, stream));
     }
 
-    /// Reports progress where it is due.
+    /// Sends the periodic progress notifications that are due.
     fn tick(&mut self, now: Instant) {
         while let Some((due, stream)) = self.ticks.first().copied().filter(|(due, _)| *due <= now) {
             self.ticks.remove(&(due, stream));
             let Some(client) = self.streams.get_mut(&stream) else { continue };
             client.next_tick = None;
             let (reports, revision) = (self.watchers.tick(stream), self.watchers.position());
-            // Where there is no room for all of them, the next tick begins with those who got nothing.
+            // If the outbox cannot take all of them, the next tick starts with the watchers that were skipped.
             let (early, late) = reports.split_at(reports.partition_point(|watcher| watcher.id <= client.reported));
             for watcher in late.iter().chain(early) {
                 if client.outbox.offer_progress(watcher.id, revision) == SendResult::Full {
@@ -531,7 +541,7 @@ impl<B: Backend> Fanout<B> {
         }
     }
 
-    /// Ends the streams that want a leader when there was none for long.
+    /// Closes the streams that require a leader after a prolonged period without one.
     fn look_for_leader(&mut self, now: Instant) {
         if self.leader.due.is_none_or(|due| now < due) {
             return;
@@ -559,7 +569,8 @@ impl<B: Backend> Fanout<B> {
     }
 }
 
-/// The way of a delivery into its stream's outbox. What is for a stream that is gone is taken and forgotten.
+/// Returns a closure that puts a delivery into its stream's outbox. Deliveries for closed streams are accepted and
+/// dropped.
 fn offer<'a>(
     streams: &'a BTreeMap<StreamId, Client>,
     memory: &'a MemoryBudget,

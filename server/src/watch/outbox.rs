@@ -1,7 +1,11 @@
-//! What waits for the client of one watch stream: a bounded queue with one writer, the fan-out, and one reader, the response stream.
+//! The outgoing queue of one watch stream. It is bounded, and has one writer (the fan-out) and one reader (the response
+//! stream).
 //!
-//! A full outbox refuses changes and never makes the writer wait: the watcher lags instead. When the reader has taken half of it, the fan-out is told.
-//! Answers to requests always find room, because a stream takes up a request only with a credit, which is given back when the answer has left.
+//! A full outbox rejects events instead of blocking the writer, and the watcher becomes unsynced. The fan-out is
+//! notified once the reader has drained half of it.
+//!
+//! Responses to requests always fit, because a stream needs a credit to accept a request, and the credit is released
+//! only when the response is dequeued.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,13 +24,13 @@ use super::queued::{QueuedEvents, Sharing};
 /// Queue slots that are covered by the stream's own charge.
 const FREE_SLOTS: usize = 16;
 
-/// A place among the requests under way of one stream.
+/// A permit for one in-flight request of a stream.
 pub(super) type Credit = OwnedSemaphorePermit;
 
-/// Something to tell a client.
+/// A message for the client.
 #[derive(Debug)]
 pub(crate) enum Message {
-    /// A watcher is there.
+    /// A watcher was created.
     Created { id: i64, revision: i64, registration: Box<Registration> },
     /// A watcher was not created.
     Refused { why: WatchRefusal, revision: i64 },
@@ -34,7 +38,7 @@ pub(crate) enum Message {
     OverBudget { revision: i64 },
     /// A watcher was cancelled by its client.
     Cancelled { id: i64, revision: i64 },
-    /// Everything up to a revision was told; with id -1 for all watchers of the stream.
+    /// All events up to `revision` were delivered. ID -1 applies to all watchers of the stream.
     Progress { id: i64, revision: i64 },
     /// The revision that a watcher needs next is compacted.
     Compacted { id: i64, compacted: i64 },
@@ -42,85 +46,85 @@ pub(crate) enum Message {
     Events { id: i64, revision: i64, events: QueuedEvents, interest: WatchOptions },
 }
 
-/// What a stream keeps of each of its watchers.
+/// A stream's state for one of its watchers.
 #[derive(Debug)]
 pub(crate) struct Registration {
     pub(super) span: KeyRange,
     pub(super) filter: Filter,
-    /// Covers the watcher in the fan-out, too.
+    /// Also covers the watcher's state in the fan-out.
     pub(super) _charge: Charge,
 }
 
 /// Why a watcher was not created.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum WatchRefusal {
-    /// There can be no such watcher.
+    /// The create request is invalid.
     Invalid(CreateError),
-    /// Its client may not have it.
+    /// The client is not authorized.
     Denied(Rejected),
 }
 
-/// How large an outbox is.
+/// The capacity of an outbox.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct OutboxSize {
-    /// Bytes of changes. A single message may be larger.
+    /// Bytes of events. A single message may be larger.
     pub bytes: usize,
-    /// Messages, answers apart.
+    /// Messages, not counting responses to requests.
     pub messages: usize,
 }
 
-/// What all outboxes tell the fan-out, and what is counted.
+/// State shared by the fan-out and all outboxes: notifications, wakers and metrics.
 #[derive(Debug, Default)]
 pub struct Line {
     turns: Mutex<Turns>,
     bell: Notify,
-    /// Readers that have changes to read and are not woken yet.
+    /// Readers that have new events and have not been woken yet.
     readers: Mutex<Vec<Waker>>,
     pub(super) counts: Counts,
 }
 
-/// Streams with something new.
+/// Streams whose state has changed.
 #[derive(Debug, Default)]
 pub(super) struct Turns {
-    /// They were full and have room again.
+    /// Streams that were full and have capacity again.
     pub(super) drained: Vec<StreamId>,
-    /// Nobody reads them any more.
+    /// Streams whose reader is gone.
     pub(super) closed: Vec<StreamId>,
 }
 
-/// What is counted about watching.
+/// Watch metrics.
 #[derive(Debug, Default)]
 pub struct Counts {
     /// Open streams.
     pub streams: AtomicU64,
-    /// Watchers.
     pub watchers: AtomicU64,
-    /// Watchers that lag.
+    /// Unsynced watchers.
     pub slow_watchers: AtomicU64,
-    /// Changes that left for clients, since start.
+    /// Events sent to clients since startup.
     pub events: AtomicU64,
-    /// Changes that wait for clients.
+    /// Events queued for clients.
     pub pending_events: AtomicU64,
-    /// The most bytes that changes ever waited with, one message alone apart, since start.
+    /// Peak event bytes in one outbox since startup, ignoring outboxes that held a single message.
     pub fullest_bytes: AtomicU64,
-    /// The most messages that ever waited on one stream, answers apart, since start.
+    /// Peak messages in one outbox since startup, not counting responses to requests.
     pub fullest_messages: AtomicU64,
     /// Streams that ended because their requests could not be read, since start.
     pub receive_failures: AtomicU64,
 }
 
 impl Line {
-    /// Takes up what streams have told.
+    /// Takes the pending stream notifications.
     pub(super) fn take(&self) -> Turns {
         std::mem::take(&mut *self.turns.lock().expect("a panic ends the process"))
     }
 
-    /// Waits until some stream tells something.
+    /// Waits for a stream notification.
     pub(super) async fn wait(&self) {
         self.bell.notified().await;
     }
 
-    /// Wakes those who have got changes. All offers of a turn are made by then, so that a connection sends what its streams got at once.
+    /// Wakes the readers that have new events. Called after all offers of a step, so that a connection can send the
+    /// events of all its streams in one write.
     pub(super) fn wake_readers(&self) {
         let readers = std::mem::take(&mut *self.readers.lock().expect("a panic ends the process"));
         readers.into_iter().for_each(Waker::wake);
@@ -154,12 +158,12 @@ struct State {
     bytes: usize,
     /// For the slots of `queue` beyond [`FREE_SLOTS`].
     slots: Charge,
-    /// Messages that are no answers.
+    /// Queued messages, not counting responses to requests.
     messages: usize,
-    /// Something was refused since the reader made room.
+    /// An offer was rejected since the fan-out was last notified of free capacity.
     is_starved: bool,
     end: Option<Status>,
-    /// Nobody reads any more.
+    /// The reader is gone.
     is_closed: bool,
     reader: Option<Waker>,
 }
@@ -180,7 +184,7 @@ impl Outbox {
         Self { id, size, line, state: Mutex::new(state), _charge: charge }
     }
 
-    /// Offers changes, or the end of a watcher. Who reads is woken by [`Line::wake_readers`].
+    /// Offers events or a compaction notice. The reader is woken later by [`Line::wake_readers`].
     pub(super) fn offer(&self, delivery: Delivery, sharing: &mut Sharing<'_>) -> SendResult {
         let (bytes, events) = cost(&delivery);
         let mut state = self.lock();
@@ -219,7 +223,7 @@ impl Outbox {
         state.messages < self.size.messages && (more == 0 || state.slots.try_grow(more, Priority::Low))
     }
 
-    /// Tells progress, if there is room: it is only a courtesy.
+    /// Queues a progress notification if there is capacity. These are best-effort.
     pub(super) fn offer_progress(&self, id: i64, revision: i64) -> SendResult {
         let mut state = self.lock();
         if !self.reserve_slot(&mut state) {
@@ -229,7 +233,7 @@ impl Outbox {
         SendResult::Yes
     }
 
-    /// Answers a request.
+    /// Queues the response to a request, regardless of capacity.
     pub(super) fn answer(&self, message: Message, credit: Credit) {
         self.push(self.lock(), message, Some(credit));
     }
@@ -239,14 +243,14 @@ impl Outbox {
         self.push(self.lock(), Message::Compacted { id, compacted }, None);
     }
 
-    /// Ends the stream after what is in it.
+    /// Ends the stream with `status` after the queued messages.
     pub(crate) fn end(&self, status: Status) {
         let mut state = self.lock();
         state.end.get_or_insert(status);
         wake(state);
     }
 
-    /// The next message, or the end.
+    /// Returns the next message, or the stream's final status.
     pub(crate) fn poll_next(&self, context: &Context<'_>) -> Poll<Result<Message, Status>> {
         let mut state = self.lock();
         let Some(Queued { message, credit, cost: (bytes, events) }) = state.queue.pop_front() else {
@@ -276,7 +280,7 @@ impl Outbox {
         Poll::Ready(Ok(message))
     }
 
-    /// The reader is gone.
+    /// Discards the queue and notifies the fan-out that the reader is gone.
     pub(crate) fn close(&self) {
         let mut state = self.lock();
         state.is_closed = true;
@@ -317,7 +321,7 @@ fn wake(mut state: MutexGuard<'_, State>) {
     }
 }
 
-/// Bytes and number of the changes.
+/// The size in bytes and the number of a delivery's events.
 fn cost(delivery: &Delivery) -> (usize, u64) {
     match &delivery.what {
         Payload::Events { events, .. } => (events.cost_bytes(), events.len() as u64),

@@ -1,27 +1,30 @@
-//! The rests of the fan-out, between two steps for laggards and where many follow. What a step reads, streams encode and clients take in afterwards, all on processors that others want; without rests, one watcher that starts
-//! far back takes all of them for as long as it has a way to go.
+//! Paces the fan-out: it pauses between catch-up steps, and after a delivery to many synced watchers.
+//!
+//! Whatever a step reads is then encoded by streams and consumed by clients, on CPUs that other work needs too. Without
+//! pauses, one watcher that starts far in the past would use all CPUs until it has caught up.
 
 use std::time::Duration;
 
 use detcd_io::clock::Instant;
 
-/// How long after a write its clients count as being at work.
+/// How long after a write the member still counts as having active writers.
 const AT_WORK: Duration = Duration::from_millis(500);
-/// The rest while somebody writes, in times of what the step took.
+/// The pause while writers are active, as a multiple of the step's duration.
 const FACTOR_AT_WORK: u32 = 12;
-/// The same when nobody does.
+/// The pause without active writers, as a multiple of the step's duration.
 const FACTOR_ALONE: u32 = 1;
-/// The longest rest, whatever the step took.
+/// The longest pause after a catch-up step.
 const REST_MOST: Duration = Duration::from_millis(20);
 
-/// Followers of one revision up to which there is no rest.
+/// There is no pause with up to this many synced watchers per revision.
 const FOLLOWERS_FREE: usize = 32;
-/// The rest for each offer, where there are more.
+/// The pause per offer above that threshold.
 const REST_OF_AN_OFFER: Duration = Duration::from_micros(10);
-/// The longest such rest.
+/// The longest pause after a delivery to synced watchers.
 const REST_OF_OFFERS_MOST: Duration = Duration::from_millis(5);
 
-/// How long followers are left to send what they were offered of so many revisions, where many follow: what happens meanwhile goes along, and those who write keep a part of the processors.
+/// The pause after making `offers` for `revisions` to many synced watchers. It gives their streams time to send,
+/// batches the revisions written meanwhile, and leaves CPU time for writers.
 pub(super) fn rest_after(offers: usize, revisions: i64) -> Duration {
     let revisions = usize::try_from(revisions).unwrap_or(0);
     if offers <= revisions.saturating_mul(FOLLOWERS_FREE) {
@@ -31,7 +34,7 @@ pub(super) fn rest_after(offers: usize, revisions: i64) -> Duration {
     REST_OF_AN_OFFER.saturating_mul(offers).min(REST_OF_OFFERS_MOST)
 }
 
-/// When the next step for laggards is due.
+/// Tracks when the next catch-up step is due.
 #[derive(Debug)]
 pub(super) struct CatchUpPacing {
     pub(super) due: Instant,
@@ -51,7 +54,7 @@ impl CatchUpPacing {
         self.due <= now
     }
 
-    /// A step that began then is done by now, and the store is at `revision`.
+    /// Schedules the next step after one that ran from `began` to `now`, with the store at `revision`.
     pub(super) fn rest(&mut self, began: Instant, now: Instant, revision: i64) {
         if self.revision < revision {
             (self.revision, self.written) = (revision, Some(now));

@@ -1,4 +1,4 @@
-//! Events that wait for a watch stream: in memory if the budget allows, otherwise as a reference into the store.
+//! Events queued for a watch stream: in memory if the budget allows, otherwise as a reference into the store.
 //!
 //! Events in memory are charged once, however many watchers share them. A reference costs nothing but a later read,
 //! so stalled clients that exhaust the share make other watchers slower and never block them.
@@ -31,10 +31,10 @@ pub(crate) enum QueuedEvents {
     Stored(StoredEvents),
 }
 
-/// Charges each selection of events once during one turn of the fan-out.
+/// Charges each shared event list only once during one step of the fan-out.
 pub(super) struct Sharing<'a> {
     budget: &'a MemoryBudget,
-    /// By address, which is unique while the entry keeps the selection alive.
+    /// Keyed by address, which is unique while the entry keeps the list alive.
     charged: BTreeMap<usize, Arc<ChargedEvents>>,
 }
 
@@ -43,7 +43,7 @@ impl<'a> Sharing<'a> {
         Self { budget, charged: BTreeMap::new() }
     }
 
-    /// The form in which `events`, which are whole revisions, are queued.
+    /// Converts `events`, which are whole revisions, to their queued form.
     pub(super) fn queue(&mut self, events: Events) -> QueuedEvents {
         let address = Arc::as_ptr(&events).addr();
         if let Some(charged) = self.charged.get(&address) {
@@ -61,7 +61,7 @@ impl<'a> Sharing<'a> {
     }
 }
 
-/// Picks a watcher's events from the store.
+/// Reads a watcher's events from the store.
 pub(crate) struct EventReader<'a, B> {
     pub(crate) store: &'a Store<B>,
     pub(crate) span: &'a KeyRange,
@@ -73,7 +73,7 @@ pub(crate) struct EventReader<'a, B> {
 /// What a visitor did with an event.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Visit {
-    /// It is done with the event.
+    /// The visitor is done with the event.
     Consumed,
     /// The step ends, and the next one begins with the same event.
     Stop,
@@ -91,7 +91,7 @@ pub(crate) enum Walk {
 }
 
 impl QueuedEvents {
-    /// Shows the next events to `visit`. Nothing that is read from the store outlives the call.
+    /// Passes the next events to `visit`. Nothing that is read from the store outlives the call.
     pub(crate) fn step<B: Backend>(
         &mut self,
         reader: &EventReader<'_, B>,
@@ -109,7 +109,7 @@ impl QueuedEvents {
             }
             Self::Stored(stored) => {
                 let read = reader.store.changes(stored.first, stored.last, reader.step)?;
-                // After the read: a compaction may have removed rows while it ran.
+                // Checked after the read, because a compaction may have removed rows while it ran.
                 if stored.first.main < reader.store.compacted() {
                     return Ok(Walk::Compacted);
                 }

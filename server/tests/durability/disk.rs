@@ -1,4 +1,5 @@
-//! A disk in memory whose data syncs wait for the test, that remembers what they have made durable, and that counts what it is asked for.
+//! An in-memory disk whose data syncs the test can block. It records what each sync made durable, and counts
+//! operations.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -21,7 +22,7 @@ struct Gate {
     permits: Semaphore,
     begun: AtomicU64,
     writes: AtomicU64,
-    /// The bytes of each file when the newest sync that has returned began.
+    /// The contents of each file at the start of its latest completed sync.
     durable: Mutex<BTreeMap<PathBuf, Vec<u8>>>,
 }
 
@@ -43,7 +44,7 @@ impl GatedDisk {
         Self { memory: MemoryDisk::new(), gate: Arc::new(gate) }
     }
 
-    /// From now on every sync waits for a [`Self::let_one_pass`].
+    /// Blocks every later data sync until a call to [`Self::let_one_pass`].
     pub(crate) fn close(&self) {
         self.gate.is_closed.store(true, Ordering::SeqCst);
     }
@@ -52,17 +53,17 @@ impl GatedDisk {
         self.gate.permits.add_permits(1);
     }
 
-    /// Syncs of data that were begun.
+    /// The number of data syncs that have started.
     pub(crate) fn syncs_begun(&self) -> u64 {
         self.gate.begun.load(Ordering::SeqCst)
     }
 
-    /// Writes and syncs that were asked for.
+    /// The number of writes and syncs that were issued.
     pub(crate) fn changes(&self) -> u64 {
         self.gate.writes.load(Ordering::SeqCst) + self.memory.syncs()
     }
 
-    /// Whether some file would hold these bytes after a power cut.
+    /// Whether any file would contain these bytes after a power loss.
     pub(crate) fn has_durable(&self, bytes: &[u8]) -> bool {
         let durable = self.gate.durable.lock().unwrap();
         durable.values().any(|file| file.windows(bytes.len()).any(|window| window == bytes))

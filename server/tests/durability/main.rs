@@ -1,5 +1,7 @@
-//! What a member promises about disks: nothing is answered before it is durable, nothing is touched after a failure, and a full disk closes
-//! one door only. Time stands still while anything can run, so that every wait here is exact.
+//! Tests a member's disk guarantees: no write is acknowledged before it is durable, the disk is not touched after a
+//! failure, and a full disk rejects puts while reads continue.
+//!
+//! The clock is paused and advances only when all tasks are idle, so every wait is deterministic.
 #![allow(clippy::unwrap_used)]
 
 mod disk;
@@ -31,7 +33,7 @@ fn assert_no_space(result: &Result<(), Status>) {
     assert_eq!((status.code(), status.message()), (Code::ResourceExhausted, NO_SPACE));
 }
 
-/// Puts until one is refused.
+/// Issues puts until one is rejected.
 async fn put_until_refused(life: &Life) -> Result<(), Status> {
     for number in 0..200 {
         life.put(value(number)).await.unwrap()?;
@@ -152,7 +154,7 @@ async fn no_room_in_the_store_closes_puts_until_there_is() {
     settle().await;
     world.store.fill(true);
     life.put("before").await.unwrap().unwrap();
-    // The put is in the log; its batch finds no room when it is due.
+    // The put is in the WAL; the backend commit of its batch fails for lack of space.
     settle().await;
     assert_no_space(&life.put("refused").await.unwrap());
     assert_eq!(life.get().await.unwrap(), "before", "reads go on");

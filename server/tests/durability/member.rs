@@ -1,4 +1,5 @@
-//! A whole member in one process: real boot, log writer, committer, driver and services over a disk and a store in memory.
+//! A complete in-process member: the real boot, WAL writer, committer, driver and services, on an in-memory disk and
+//! backend.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -33,7 +34,7 @@ use tonic::{Request, Status};
 
 use crate::disk::GatedDisk;
 
-/// A store in memory that can be full.
+/// An in-memory backend that can simulate a full disk.
 #[derive(Clone, Default)]
 pub(crate) struct FullStore {
     memory: MemoryBackend,
@@ -92,17 +93,17 @@ impl Backend for FullStore {
     async fn discard(&self, _: Self) {}
 }
 
-/// What survives a life.
+/// The state that survives a restart.
 #[derive(Clone)]
 pub(crate) struct World {
     pub(crate) disk: GatedDisk,
     pub(crate) store: FullStore,
 }
 
-/// A member that is assembled; its driver may be held back.
+/// An assembled member, whose driver may not have started yet.
 pub(crate) struct Life {
     pub(crate) member: ServerContext<FullStore>,
-    /// The driver's end, once it runs.
+    /// Completes when the driver exits.
     pub(crate) driver: JoinHandle<Result<Ended, Fault>>,
     release: Option<oneshot::Sender<()>>,
     _stop: oneshot::Sender<()>,
@@ -134,7 +135,7 @@ impl World {
             leases: lease_rules(&config),
             gathered_rows_max: IndexLoader::ROWS_MAX,
         };
-        // The store's file must exist at the next start, once the WAL has a snapshot record.
+        // Once the WAL has a snapshot record, the backend file must exist at the next start.
         let open = |directory: std::path::PathBuf| async move {
             detcd_io::disk::write_whole(&self.disk.memory, &directory, "data.mdb", b"store").await?;
             Ok(self.store.clone())
@@ -163,7 +164,7 @@ impl World {
         Life { member, driver, release: Some(release), _stop: stop }
     }
 
-    /// A member that leads.
+    /// Starts a member and waits until it is the leader.
     pub(crate) async fn live(&self) -> Life {
         let mut life = self.assemble().await;
         life.release();
@@ -183,7 +184,7 @@ impl Life {
         tokio::spawn(async move { service.put(Request::new(request)).await.map(drop) })
     }
 
-    /// The value of the key, read through the log.
+    /// Reads the key's value with a linearizable read.
     pub(crate) async fn get(&self) -> Result<Bytes, Status> {
         let service = KvService::new(self.member.clone());
         let request = pb::RangeRequest { key: "k".into(), ..Default::default() };
@@ -192,7 +193,7 @@ impl Life {
     }
 }
 
-/// Lets everything that can happen without the test happen.
+/// Advances time until all work that does not depend on the test has finished.
 pub(crate) async fn settle() {
     tokio::time::sleep(Duration::from_secs(2)).await;
 }

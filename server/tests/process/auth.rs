@@ -1,4 +1,4 @@
-//! Users, roles and tokens, as clients meet them.
+//! Tests users, roles and tokens from a client's point of view.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ const DENIED: &str = "etcdserver: permission denied";
 const NOBODY: &str = "etcdserver: user name is empty";
 const INVALID: &str = "etcdserver: invalid auth token";
 
-/// Somebody's way to a member: nobody's without a token.
+/// A client connection to a member. Without a token it is anonymous.
 #[derive(Clone)]
 struct Session {
     channel: Channel,
@@ -71,7 +71,7 @@ impl Session {
         self.auth().user_add(self.of(request)).await.unwrap();
     }
 
-    /// A user with a role of the same name, which may do this.
+    /// Grants a permission to the role `name`.
     async fn allow(&self, name: &str, perm_type: i32, key: &'static str, range_end: &'static str) {
         let permission = authpb::Permission { perm_type, key: key.into(), range_end: range_end.into() };
         let grant = pb::AuthRoleGrantPermissionRequest { name: name.into(), perm: Some(permission) };
@@ -106,7 +106,7 @@ fn range(key: &str, range_end: &str) -> pb::RangeRequest {
     pb::RangeRequest { key, range_end, ..Default::default() }
 }
 
-/// Switches authentication on: there are `root`, and `u` who may read and write from `b` to `d`, and read `r`.
+/// Enables authentication with two users: `root`, and `u`, who can read and write from `b` to `d` and read `r`.
 async fn guard(nobody: &Session) -> Session {
     for (name, password) in [("root", "top"), ("u", "secret")] {
         nobody.add_user(name, password).await;
@@ -152,7 +152,7 @@ async fn users_get_in_with_their_password_and_as_far_as_their_roles_reach() {
     {
         let request = range(key, range_end);
         assert_eq!(said(user.kv().range(user.of(request.clone())).await), expected, "{key} {range_end}");
-        // As a gateway passes it on.
+        // The header that a gateway forwards.
         let mut as_header = Request::new(request.clone());
         let bearer = format!("Bearer {}", user.token.as_ref().unwrap());
         as_header.metadata_mut().insert("authorization", bearer.parse().unwrap());
@@ -160,7 +160,7 @@ async fn users_get_in_with_their_password_and_as_far_as_their_roles_reach() {
         let stream = user.kv().range_stream(user.of(request)).await;
         assert_eq!(said(stream), expected, "{key} {range_end}");
     }
-    // Users are kept, tokens are not.
+    // Users survive a restart; tokens do not.
     member.signal(Signal::SIGTERM);
     member.wait();
     let (_member, _client) = home.start().await;
@@ -172,7 +172,8 @@ async fn users_get_in_with_their_password_and_as_far_as_their_roles_reach() {
     assert_eq!(said(nobody.log_in("u", "secret").await), "etcdserver: authentication is not enabled");
 }
 
-/// Each method that is about no key: what it says to nobody, to a user, and whether it says the same to an administrator. etcd's members once let everybody do most of this (CVE-2026-33413).
+/// Checks each non-key RPC as an anonymous client, a regular user and root. etcd once allowed most of them for anyone
+/// (CVE-2026-33413).
 #[tokio::test]
 async fn what_is_about_no_key_asks_for_a_name_or_for_an_administrator() {
     let directory = tempfile::tempdir().unwrap();
@@ -215,13 +216,14 @@ async fn what_is_about_no_key_asks_for_a_name_or_for_an_administrator() {
     check!(AuthClient, role_get, pb::AuthRoleGetRequest { role: "u".into() }, "");
     check!(AuthClient, role_list, pb::AuthRoleListRequest {}, DENIED);
     check!(AuthClient, user_add, pb::AuthUserAddRequest { name: "new".into(), ..Default::default() }, DENIED);
-    // Whoever wants to add a member is asked first, too: nobody was added.
+    // MemberAdd is checked separately, so that no member is actually added.
     let add = || pb::MemberAddRequest { peer_ur_ls: urls(), is_learner: true };
     assert_eq!(said(ClusterClient::new(user.channel.clone()).member_add(user.of(add())).await), DENIED);
     assert_eq!(said(nobody.auth().auth_status(pb::AuthStatusRequest {}).await), "");
 }
 
-/// etcd's members once did not look into transactions that lie in others, nor at what a put in one gives away (CVE-2026-33343, CVE-2026-44283).
+/// etcd once did not check nested transactions, nor the data that a put in a transaction discloses (CVE-2026-33343,
+/// CVE-2026-44283).
 #[tokio::test]
 async fn a_transaction_hides_nothing() {
     let directory = tempfile::tempdir().unwrap();
@@ -258,7 +260,7 @@ async fn a_transaction_hides_nothing() {
     assert_eq!(said(nobody.kv().txn(pb::TxnRequest::default()).await), "", "nothing is nobody's");
     assert_eq!(said(nobody.with("x").kv().txn(nobody.with("x").of(pb::TxnRequest::default())).await), INVALID);
 
-    // The keys of a lease stand for it.
+    // Access to a lease requires permission for its attached keys.
     let ask = |keys| pb::LeaseTimeToLiveRequest { id: 7, keys };
     assert_eq!(said(user.lease().lease_time_to_live(user.of(ask(false))).await), "");
     assert_eq!(said(user.lease().lease_time_to_live(user.of(ask(true))).await), DENIED);
@@ -271,7 +273,7 @@ async fn a_transaction_hides_nothing() {
     }
 }
 
-/// The first answer to a watch.
+/// Creates a watch and returns the first response.
 async fn watched(who: &Session, key: &'static str, range_end: &'static str) -> pb::WatchResponse {
     let create = pb::WatchCreateRequest { key: key.into(), range_end: range_end.into(), ..Default::default() };
     let create = pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)) };
@@ -280,7 +282,8 @@ async fn watched(who: &Session, key: &'static str, range_end: &'static str) -> p
     answers.message().await.unwrap().unwrap()
 }
 
-/// The right to one key was once the right to watch all keys behind it: a range without an end became one key before anybody looked (GHSA-xg4h-6gfc-h4m8).
+/// In etcd, permission for one key once allowed watching all keys after it, because an open-ended range was reduced to
+/// a single key before the check (GHSA-xg4h-6gfc-h4m8).
 #[tokio::test]
 async fn a_watch_is_judged_by_what_was_asked_for() {
     let directory = tempfile::tempdir().unwrap();
@@ -311,13 +314,13 @@ async fn a_token_is_good_at_all_members_until_its_password_changes() {
         cluster.nodes.iter().map(|node| Session { channel: node.channel.clone(), token: None }).collect();
     let root = guard(&sessions[0]).await;
     for session in &sessions {
-        // Once a member has answered, it knows that authentication is on.
+        // Once a member has responded, it has applied AuthEnable.
         session.auth().auth_status(pb::AuthStatusRequest {}).await.unwrap();
     }
     for round in 0..20 {
         let at = round % 3;
         let token = sessions[at].log_in("u", "secret").await.unwrap().token.unwrap();
-        // At once, although the others may not have applied the entry yet.
+        // The token must work immediately, although other members may not have applied the login yet.
         for session in &sessions {
             assert_eq!(said(session.with(&token).put(put("b")).await), "");
             let serializable = pb::RangeRequest { serializable: true, ..range("b", "") };
@@ -329,7 +332,7 @@ async fn a_token_is_good_at_all_members_until_its_password_changes() {
     let change = pb::AuthUserChangePasswordRequest { name: "u".into(), password: "other".into(), ..Default::default() };
     root.auth().user_change_password(root.of(change)).await.unwrap();
     for session in &sessions {
-        // It may have to be told first.
+        // Log in first: the member may not have applied the password change yet.
         assert_eq!(
             said(session.log_in("u", "secret").await),
             "etcdserver: authentication failed, invalid user ID or password"
@@ -339,7 +342,7 @@ async fn a_token_is_good_at_all_members_until_its_password_changes() {
     }
 }
 
-/// Hundreds who do not know a password cost processor time, and nothing else: those who know theirs get in, and others are served.
+/// Hundreds of wrong passwords cost only CPU: valid logins still succeed, and other requests are served.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_storm_of_wrong_passwords_keeps_nobody_out() {
     let directory = tempfile::tempdir().unwrap();
@@ -351,7 +354,7 @@ async fn a_storm_of_wrong_passwords_keeps_nobody_out() {
         })
         .collect();
     tokio::time::sleep(Duration::from_millis(50)).await;
-    // None of those who wait can be through: each takes tens of milliseconds.
+    // The flood is still queued, because each attempt takes tens of milliseconds.
     let fleet: Vec<_> = (0..200)
         .map(|_| {
             let nobody = nobody.clone();
@@ -368,7 +371,7 @@ async fn a_storm_of_wrong_passwords_keeps_nobody_out() {
     }
 }
 
-/// Guesses wait on purpose, so a line for each slow one would be a thousand a second.
+/// Wrong passwords are delayed on purpose, so a slow-request line for each would mean a thousand lines per second.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn guesses_that_are_given_up_are_counted_and_do_not_fill_the_log() {
     let directory = tempfile::tempdir().unwrap();
@@ -388,7 +391,7 @@ async fn guesses_that_are_given_up_are_counted_and_do_not_fill_the_log() {
     }
     storm.shutdown().await;
     home.logs(r#""msg":"login refused","user":"u","cause":"given up while waiting""#).await;
-    // Lines are written in their order, so behind this one none is on its way.
+    // Log lines are written in order, so no earlier line is pending once this one appears.
     nobody.log_in("last", "").await.err().unwrap();
     home.logs(r#""user":"last""#).await;
     assert!(slow_logins() < 10, "{}", home.log());
@@ -439,7 +442,7 @@ async fn who_was_refused_what_is_told_and_counted() {
     for number in 0..100 {
         assert_eq!(said(user.put(hidden(&format!("storm {}", number / 2))).await), DENIED);
     }
-    // What an administrator's request is refused for has nothing to do with rights.
+    // This error is unrelated to permissions, so it is not counted.
     assert_eq!(
         said(root.auth().user_get(root.of(pb::AuthUserGetRequest { name: "?".into() })).await),
         "etcdserver: user name not found"
@@ -472,7 +475,7 @@ async fn who_was_refused_what_is_told_and_counted() {
     }
 }
 
-/// The directory that the real etcd left, of three versions: whoever got in there gets in here, and no further.
+/// Data directories written by three etcd versions: users keep exactly the passwords and permissions they had.
 #[tokio::test]
 async fn the_users_of_an_etcd_stay_who_they_are() {
     for case in ["auth", "auth-of-3.6", "auth-of-3.5"] {
@@ -493,7 +496,7 @@ async fn the_users_of_an_etcd_stay_who_they_are() {
             assert_eq!(said(who.kv().range(who.of(range("key-1", "key-5"))).await), reads, "{case}");
             assert_eq!(said(who.put(put("key-4")).await), writes, "{case}");
         }
-        // The writer asked for this one before the move, too, and etcd had the entry in its log.
+        // The writer also sent this put before the migration, so etcd's WAL contains the entry.
         assert_eq!(said(writer.put(put("another")).await), DENIED, "{case}");
         let found = root.kv().range(root.of(range("another", ""))).await.unwrap().into_inner();
         assert_eq!(found.count, 0, "{case}");

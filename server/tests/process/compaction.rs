@@ -1,4 +1,4 @@
-//! Compactions, asked for and by themselves, through the real binary and across a kill.
+//! Tests manual and automatic compaction in the real binary, including across a kill.
 
 use std::time::Duration;
 
@@ -54,7 +54,7 @@ async fn a_compaction_forgets_the_past_and_a_kill_forgets_no_compaction() {
     let past = get(&mut client, "a", current - 2).await.unwrap_err();
     assert_eq!((past.code(), past.message()), (Code::OutOfRange, too_late));
     assert_eq!(get(&mut client, "a", current - 1).await.unwrap().kvs[0].value, "4");
-    // The hash that the compaction took on its way names the compaction before it: there was none.
+    // The hash computed during the compaction reports the previous compact revision, and there was none.
     assert_eq!(hash(&home, current - 1).await.1, -1);
     let now = hash(&home, 0).await;
     assert_eq!((now.1, now.2), (current - 1, current));

@@ -1,4 +1,4 @@
-//! A member and the machine's limits: connections, descriptors, processors.
+//! Tests a member under system limits on connections, file descriptors and CPUs.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read as _, Write as _};
@@ -17,7 +17,7 @@ use crate::member::{Home, Member};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Lets this process open as much as it may; how much that is.
+/// Raises this process's open file limit to the hard limit, and returns it.
 pub(crate) fn raise_own_limit() -> usize {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard).unwrap();
@@ -39,7 +39,8 @@ async fn a_low_limit_of_descriptors_is_raised_as_far_as_it_may_be() {
     assert_eq!(metric(&home, "os_fd_limit"), 700.0);
 }
 
-/// More connect than the process may have open, to both ports. Those who are in are served, and there is a next log file and a snapshot all the same.
+/// Opens more connections, on both ports, than the process has file descriptors. Connected clients are still served,
+/// and the member can still create a WAL segment and a snapshot.
 #[tokio::test]
 async fn idle_connections_leave_the_log_and_snapshots_their_files() {
     raise_own_limit();
@@ -59,7 +60,7 @@ async fn idle_connections_leave_the_log_and_snapshots_their_files() {
         assert!(began.elapsed() < PATIENCE, "{}", home.log());
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    // A log file has 64 MiB.
+    // A WAL segment is 64 MiB.
     let log = home.data_dir().join("member/wal");
     for round in 0..50 {
         let put = pb::PutRequest { key: "k".into(), value: vec![round; 1_500_000].into(), ..Default::default() };
@@ -76,7 +77,7 @@ async fn idle_connections_leave_the_log_and_snapshots_their_files() {
     assert!(1.0 <= metric(&home, "etcd_network_connections_delayed_total{port=\"client\"}"));
 }
 
-/// A container with less than two processors. Every request has a line for a log that nobody reads.
+/// Simulates a container with fewer than two CPUs. Every request logs a line to a pipe that is not being read.
 #[tokio::test]
 async fn with_one_processor_there_are_two_workers_and_a_stuck_log_holds_up_neither() {
     let directory = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Founders that find each other through another cluster. DNS needs a network of its own, which `make deploy-test` makes.
+//! Tests bootstrap through a discovery cluster. DNS discovery needs its own network, so `make deploy-test` covers it.
 
 use std::path::Path;
 
@@ -44,7 +44,7 @@ async fn a_token_founds_one_cluster() {
     copy.logs("the same peer URL").await;
     a.logs("waiting for peers").await;
     assert_refused(&twin, "the same name");
-    // Neither a founder that starts again nor a service that comes late is in the way.
+    // Bootstrap tolerates a restarted initial member and a discovery service that starts late.
     drop((first, registry));
     let (mut first, mut second) = (a.spawn(), b.spawn());
     b.logs("retry connecting").await;
@@ -61,7 +61,7 @@ async fn a_token_founds_one_cluster() {
     std::fs::rename(b.data_dir(), &kept).unwrap();
     assert_refused(&b, "token was already used");
 
-    // Who has run needs no service.
+    // A bootstrapped member does not need the discovery service.
     drop(registry);
     std::fs::rename(kept, b.data_dir()).unwrap();
     let _second = b.start().await;

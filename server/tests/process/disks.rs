@@ -1,6 +1,7 @@
-//! Full, read-only and failing disks under a whole member, and limits that come to the same.
+//! Tests a whole member on full, read-only and failing disks, and under resource limits with the same effect.
 //!
-//! A member stops with what failed, on which file, and what to do; its next start has everything that was acknowledged.
+//! The member must exit with the failed operation, the file and a remedy. After a restart it must have every
+//! acknowledged write.
 
 mod full;
 
@@ -19,14 +20,14 @@ use crate::member::{Home, Member};
 
 const LEFT_OUT: &str = "left out: this machine mounts nothing for its users";
 
-/// A small disk of its own, which only the processes see that are started on it. It goes with this.
+/// A small tmpfs in a private mount namespace, visible only to processes started in it. Removed on drop.
 struct SmallDisk {
     holder: Child,
     at: PathBuf,
 }
 
 impl SmallDisk {
-    /// Mounts one. `None` on a machine that does not let its users do that.
+    /// Returns `None` if the machine does not allow unprivileged mounts.
     fn mount(at: &Path, mebibytes: u32) -> Option<Self> {
         fs::create_dir_all(at).unwrap();
         let script =
@@ -43,13 +44,13 @@ impl SmallDisk {
         Some(disk)
     }
 
-    /// What is on it, seen from outside.
+    /// The path of a file on the disk, from outside the namespace.
     fn path(&self, name: &str) -> PathBuf {
         let root = PathBuf::from(format!("/proc/{}/root", self.holder.id()));
         root.join(self.at.strip_prefix("/").unwrap()).join(name)
     }
 
-    /// A command that sees the disk.
+    /// A command that runs inside the namespace.
     fn command(&self, program: &str) -> Command {
         let mut command = Command::new("nsenter");
         command.args(["-t", &self.holder.id().to_string(), "-U", "-m", "--preserve-credentials", program]);
@@ -69,7 +70,7 @@ impl Drop for SmallDisk {
     }
 }
 
-/// Starts the member through another command, which is given its own as arguments.
+/// Starts the member through a wrapper command, which gets the member's command line as arguments.
 fn run_by(home: &Home, mut by: Command) -> Member {
     let own = home.command();
     let log = fs::File::options().append(true).create(true).open(home.directory.join("log")).unwrap();
@@ -77,14 +78,14 @@ fn run_by(home: &Home, mut by: Command) -> Member {
     Member::run(by)
 }
 
-/// Starts the member under limits, as a shell sets them.
+/// Starts the member after running the shell commands in `limits`.
 fn limited(home: &Home, limits: &str) -> Member {
     let mut shell = Command::new("bash");
     shell.args(["-c", &format!("{limits}; exec \"$0\" \"$@\"")]);
     run_by(home, shell)
 }
 
-/// Writes values of a mebibyte until one is refused. Says how many were acknowledged.
+/// Puts 1 MiB values until one fails, at most `most`. Returns the number acknowledged, and the error.
 async fn fill(client: &mut KvClient<Channel>, most: u32) -> (u32, Option<Status>) {
     for number in 0..most {
         let (key, value) = (format!("k{number:04}").into(), vec![b'v'; 1 << 20].into());
@@ -104,12 +105,12 @@ fn last_word(home: &Home) -> String {
     home.log().lines().rfind(|line| line.contains("\"level\":\"fatal\"")).unwrap_or_default().to_owned()
 }
 
-/// The store's file may grow no further: a write that the system cuts short in the middle of a life.
+/// The store's file hits the size limit, so the OS cuts a write short while the member is running.
 #[tokio::test]
 async fn a_store_that_cannot_grow_stops_the_member_and_the_next_start_is_whole() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
-    // 80 MiB beyond the store's reserve. The signal that comes with the limit is nobody's affair.
+    // 80 MiB more than the store's reserve. SIGXFSZ is ignored, so that the write fails with an error instead.
     let mut member = limited(&home, "trap '' XFSZ; ulimit -f $((144 * 1024))");
     let mut client = home.serves(&mut member).await;
     let (written, refused) = fill(&mut client, 200).await;
@@ -123,7 +124,8 @@ async fn a_store_that_cannot_grow_stops_the_member_and_the_next_start_is_whole()
     assert!(i64::from(written) <= count(&mut client).await, "acknowledged, and lost");
 }
 
-/// Room for two files of the log, the store's reserve and for little else, until the filler goes: then for all that these files may hold.
+/// With the filler, the disk fits two WAL segments, the store's reserve and little else. Without it, the disk also fits
+/// all the data those segments can hold.
 #[tokio::test]
 async fn a_full_disk_takes_no_writes_until_there_is_room_and_a_start_says_so() {
     let directory = tempfile::tempdir().unwrap();
@@ -151,7 +153,7 @@ async fn a_full_disk_takes_no_writes_until_there_is_room_and_a_start_says_so() {
     }
     drop(member);
 
-    // Not even room for a name.
+    // Too little space even to create a file.
     let other = Home::new(directory.path());
     fs::remove_dir_all(disk.path("member")).unwrap();
     fs::write(&filler, vec![0; 365 << 20]).expect_err("the filler is larger than the disk");
@@ -179,7 +181,7 @@ async fn a_read_only_disk_is_called_so() {
     home.serves(&mut member).await;
 }
 
-/// The store is mapped: a process that may not have the room for that in its address space says so.
+/// The store is memory-mapped, so an address space limit that is too low must be reported as the cause.
 #[tokio::test]
 async fn too_little_address_space_is_called_so() {
     let directory = tempfile::tempdir().unwrap();
@@ -191,7 +193,7 @@ async fn too_little_address_space_is_called_so() {
     let (_member, _client) = home.start().await;
 }
 
-/// For test benches: taken, and told to whoever looks.
+/// The flag is meant for test setups. It is accepted, and shows in the log and the metrics.
 #[tokio::test]
 async fn syncs_are_left_out_on_demand_and_that_shows() {
     for (args, is_told) in [(&[][..], false), (&["--unsafe-no-fsync"][..], true)] {
@@ -204,7 +206,7 @@ async fn syncs_are_left_out_on_demand_and_that_shows() {
         assert_eq!(home.log().contains("--unsafe-no-fsync is set"), is_told, "{}", home.log());
         let (written, refused) = fill(&mut client, 3).await;
         assert!(written == 3 && refused.is_none(), "{refused:?}");
-        // The machine goes on, so nothing is lost.
+        // Only the process dies and the page cache survives, so nothing is lost.
         member.signal(Signal::SIGKILL);
         member.wait();
         let (_member, mut client) = home.start().await;

@@ -1,4 +1,4 @@
-//! Logs that other versions and other members wrote.
+//! Tests replay of WALs written by other versions and other members.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -36,13 +36,13 @@ fn entry(index: u64, kind: EntryKind, payload: Bytes) -> Entry {
     Entry { term: Term(1), index: Index(index), kind, payload }
 }
 
-/// The entry that makes a member one.
+/// The conf change entry that adds an initial member.
 fn founding(index: u64, id: MemberId, url: String) -> Entry {
     let founder = Founder { id, peer_urls: vec![url], ..Founder::default() };
     entry(index, EntryKind::ConfChange, encode(Ticket(0), id, &Proposed::AddVoter(&founder)))
 }
 
-/// Makes the log of an only member that took these payloads in, all committed.
+/// Writes the WAL of a single member with these payloads, all committed.
 async fn write_log(home: &Home, payloads: Vec<Bytes>) {
     let others = payloads.into_iter().zip(2..).map(|(payload, index)| entry(index, EntryKind::Normal, payload));
     let entries = [founding(1, MEMBER, home.peer_url())].into_iter().chain(others).collect();
@@ -57,20 +57,20 @@ async fn write_entries(directory: &Path, metadata: Metadata, entries: Vec<Entry>
     drop(Wal::create(RealDisk::default(), Options::new(directory), metadata, &founding).await.unwrap());
 }
 
-/// An internal request as etcd writes it, asked by `username`.
+/// Encodes an internal request from `username`, as etcd does.
 fn request(username: &str, auth_revision: u64, body: pb::InternalRaftRequest) -> Bytes {
     let header = Some(pb::RequestHeader { id: 7, username: username.to_owned(), auth_revision });
     pb::InternalRaftRequest { header, ..body }.encode_to_vec().into()
 }
 
-/// Declares requests by their fields.
+/// Builds a list of internal requests, each paired with the name of its field.
 macro_rules! requests {
     ($($field:ident: $message:expr),* $(,)?) => {
         vec![$((stringify!($field), pb::InternalRaftRequest { $field: Some($message), ..Default::default() })),*]
     };
 }
 
-/// Sixty bytes, as a hash of bcrypt is, in the log's base64.
+/// Sixty bytes, the length of a bcrypt hash, base64-encoded as in the log.
 const HASH: &str = "JDJhJDEwJGFiY2RlZmdoaWprbG1ub3BxcnN0dXZ3eHl6QUJDREVGR0hJSktMTU5PUFFSU1RVVldYWVow";
 
 fn user(name: &str) -> pb::AuthUserAddRequest {
@@ -81,7 +81,7 @@ fn put(key: &str) -> pb::PutRequest {
     pb::PutRequest { key: key.to_owned().into(), value: "v".into(), ..Default::default() }
 }
 
-/// A request of every kind that there is, in an order in which most of them find what they are about.
+/// One request of every kind, ordered so that most of them find their target.
 fn every_kind() -> Vec<(&'static str, pb::InternalRaftRequest)> {
     let (name, role) = (|| "u".to_owned(), || "r".to_owned());
     let permission = authpb::Permission { perm_type: 2, key: "a".into(), range_end: "c".into() };
@@ -125,7 +125,7 @@ fn every_kind() -> Vec<(&'static str, pb::InternalRaftRequest)> {
     }
 }
 
-/// A put inside as many transactions as etcd's members let lie in each other.
+/// A put nested in the maximum number of transactions that etcd allows.
 fn deep(key: &str) -> pb::InternalRaftRequest {
     use pb::request_op::Request::{RequestPut, RequestTxn};
     let around = |op| pb::TxnRequest { success: vec![pb::RequestOp { request: Some(op) }], ..Default::default() };
@@ -133,7 +133,7 @@ fn deep(key: &str) -> pb::InternalRaftRequest {
     pb::InternalRaftRequest { txn: Some(txn), ..Default::default() }
 }
 
-/// Users and roles as a member that does not run has them.
+/// Reads the users and roles from a stopped member's store.
 fn auth_of(home: &Home) -> AuthStore {
     let (lmdb, mut store) = (Lmdb::open(&home.data_dir().join("member/lmdb")).unwrap(), AuthStore::default());
     for bucket in [Bucket::Auth, Bucket::AuthUsers, Bucket::AuthRoles] {
@@ -147,7 +147,8 @@ fn auth_of(home: &Home) -> AuthStore {
     store
 }
 
-/// Whatever etcd's members put into a log that a member of ours shares with them, it goes on. A field that is new in the request makes this fail.
+/// A detcd member must apply every request that etcd members can write to a shared Raft log. This test fails when the
+/// request message gains a field.
 #[tokio::test]
 async fn a_request_of_every_kind_is_carried_out() {
     let pool = DescriptorPool::decode(detcd_proto::FILE_DESCRIPTOR_SET).unwrap();
@@ -176,11 +177,11 @@ async fn a_request_of_every_kind_is_carried_out() {
     assert_eq!((user.roles.as_slice(), user.password.len()), (&["r".to_owned()][..], 60));
     let permission = Permission { kind: PermissionKind::ReadWrite, key: "a".into(), range_end: "c".into() };
     assert_eq!(auth.role("r").unwrap().permissions, [permission]);
-    // What was refused or changed nothing is not counted.
+    // Rejected and no-op requests do not advance the auth revision.
     assert_eq!((auth.is_enabled(), auth.revision()), (false, 15));
 }
 
-/// The other members run etcd, and somebody has switched authentication on there. Nobody reads here what they may not, and the data stay the others'.
+/// The other members run etcd, where auth was enabled. This member must enforce it too, and end up with the same data.
 #[tokio::test]
 async fn entries_that_authentication_refuses_change_nothing() {
     let directory = tempfile::tempdir().unwrap();
@@ -207,7 +208,7 @@ async fn entries_that_authentication_refuses_change_nothing() {
     }
     assert!(auth_of(&home).is_enabled());
 
-    // The same history, in which it was switched off again.
+    // The same history, followed by AuthDisable.
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let disable = pb::InternalRaftRequest { auth_disable: Some(pb::AuthDisableRequest {}), ..Default::default() };
@@ -227,7 +228,7 @@ async fn applied(store: &Path) -> Index {
     Store::load(Lmdb::open(store).unwrap(), rules).await.unwrap().applied().index
 }
 
-/// The log has lost its end: entries behind it would stand for others that the store has applied.
+/// The WAL has lost its tail. New entries would reuse indexes that the store has already applied.
 #[tokio::test]
 async fn a_store_ahead_of_its_log_is_not_forced() {
     let directory = tempfile::tempdir().unwrap();
@@ -239,7 +240,8 @@ async fn a_store_ahead_of_its_log_is_not_forced() {
     let body = |key: &str| pb::InternalRaftRequest { put: Some(put(key)), ..Default::default() };
     entries.extend((4..=6).map(|index| entry(index, EntryKind::Normal, request("", 0, body(&index.to_string())))));
     write_entries(&log, OWN, entries.clone()).await;
-    // Alone it leads nobody, but applies what is committed, and stores it at the latest when it ends.
+    // Without quorum the member cannot lead, but it applies the committed entries and persists them by shutdown at the
+    // latest.
     let mut lives = 0;
     while applied(&store).await < Index(6) {
         let mut member = home.spawn();
@@ -259,14 +261,14 @@ async fn a_store_ahead_of_its_log_is_not_forced() {
     assert!(names().eq(before), "the log is left as it was");
 }
 
-/// A request of the store that etcd had before its third API, as etcd 3.5 wrote it.
+/// A v2 store request, as etcd 3.5 wrote it.
 fn of_v2_store(path: &str) -> Bytes {
     let field = |tag: u8, text: &str| [&[tag, u8::try_from(text.len()).unwrap()], text.as_bytes()].concat();
     let value = r#"{"name":"a","clientURLs":["http://127.0.0.1:1"]}"#;
     [&[8, 7][..], &field(0x12, "PUT"), &field(0x1a, path), &field(0x22, value), &[0x28, 0]].concat().into()
 }
 
-/// etcd 3.5 ended without closing its log; another version went on with it, and then we do.
+/// etcd 3.5 exited without closing its WAL, a later version continued it, and now detcd opens it.
 #[tokio::test]
 async fn what_etcd_3_5_told_its_v2_store_is_passed_over_and_nothing_else_is() {
     let attributes = format!("/0/members/{MEMBER}/attributes");
@@ -284,7 +286,7 @@ async fn what_etcd_3_5_told_its_v2_store_is_passed_over_and_nothing_else_is() {
     assert!(home.log().contains("entry 4 of term 1 of the log cannot be read"), "{}", home.log());
 }
 
-/// The same in a directory that etcd wrote, which is looked through before anything of it is changed.
+/// The same entries in an etcd data directory, which is validated before anything in it is changed.
 #[tokio::test]
 async fn a_directory_of_etcd_with_such_entries_is_imported() {
     for (path, is_taken) in [("/0/version", true), ("/1/key", false)] {
@@ -308,7 +310,7 @@ async fn a_directory_of_etcd_with_such_entries_is_imported() {
     }
 }
 
-/// The alarms that count are those of the store that the leader sent, and not those of the one before it.
+/// After a snapshot install, the active alarms are those of the snapshot, not of the previous store.
 #[tokio::test]
 async fn a_store_from_a_leader_brings_its_alarms() {
     let mut cluster = Cluster::of_with(1, &["--snapshot-count=10", "--snapshot-catchup-entries=1"]).await;

@@ -1,6 +1,8 @@
-//! What released versions wrote opens whole: a small data directory of each format version lies in `tests/golden/detcd`, with the answers that the version gave on it.
+//! Tests that data written by released versions still opens. `tests/golden/detcd` holds small data directories of each
+//! format version, with the responses that version gave.
 //!
-//! Format version 1 was written by commit 7559d16: a member that ended in order, one that was killed with more in its log than in its store, and a snapshot of one that `etcdutl` restored.
+//! Format version 1 was written by commit 7559d16: a member that shut down gracefully, one that was killed with its WAL
+//! ahead of its store, and a snapshot restored by `etcdutl`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,10 +15,10 @@ use nix::sys::signal::Signal;
 
 use crate::member::Home;
 
-/// The newest revision that the writer had compacted.
+/// The compact revision of the golden data.
 const COMPACTED: i64 = 20;
 
-/// The files of a case and what its writer answered.
+/// The files of a golden case, and the expected responses.
 fn golden(case: &str) -> (PathBuf, serde_json::Value) {
     let place = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/golden/detcd").join(case);
     let expected = serde_json::from_slice(&fs::read(place.join("expect.json")).unwrap()).unwrap();
@@ -40,7 +42,7 @@ async fn opens_whole(case: &str) {
     let home = Home::new(directory.path());
     let (files, expected) = golden(case);
     copy(&files, &home.data_dir().join("member"));
-    // The second start opens what the first one made of it.
+    // The second start opens the files as the first one left them.
     for _ in 0..2 {
         let (mut member, mut kv) = home.start().await;
         let address = format!("http://127.0.0.1:{}", home.client_port);

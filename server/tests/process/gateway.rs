@@ -1,4 +1,5 @@
-//! The JSON gateway of the real binary, as scripts and pages use it. That it answers what etcd's does is compared by the conformance tests.
+//! Tests the real binary's JSON gateway as scripts and web pages use it. The conformance tests compare its responses
+//! with etcd's.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
@@ -21,14 +22,14 @@ fn b64(text: &str) -> String {
     STANDARD.encode(text)
 }
 
-/// A request that goes on, and its answer.
+/// A streaming HTTP request and its response.
 struct Exchange {
     stream: BufReader<TcpStream>,
     head: String,
 }
 
 impl Exchange {
-    /// Sends the beginning of a request.
+    /// Sends the request headers.
     fn begin(home: &Home, path: &str, headers: &str) -> Self {
         let mut stream = TcpStream::connect(("127.0.0.1", home.client_port)).unwrap();
         stream.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -37,12 +38,12 @@ impl Exchange {
         Self { stream: BufReader::new(stream), head: String::new() }
     }
 
-    /// Sends a part of the body; an empty one ends it.
+    /// Sends one body chunk. An empty chunk ends the body.
     fn send(&mut self, part: &str) {
         write!(self.stream.get_mut(), "{:x}\r\n{part}\r\n", part.len()).unwrap();
     }
 
-    /// The next part of the answer, after its head.
+    /// Reads the next response chunk, skipping the headers first if needed.
     fn part(&mut self) -> Vec<u8> {
         while !self.head.ends_with("\r\n\r\n") {
             assert!(self.stream.read_line(&mut self.head).unwrap() > 0, "{}", self.head);
@@ -62,7 +63,7 @@ impl Exchange {
     }
 }
 
-/// One request with one answer.
+/// Sends one unary request. Returns the HTTP status and the JSON body.
 fn ask(home: &Home, path: &str, headers: &str, body: &str) -> (u16, Value) {
     let answer = home.request(home.client_port, &format!("POST {path}"), headers, body.as_bytes());
     let (head, body) = answer.split_once("\r\n\r\n").unwrap();
@@ -132,7 +133,7 @@ async fn who_has_a_token_is_known_and_who_has_none_is_told() {
     }
 }
 
-/// Several megabytes, of which neither side ever holds the JSON whole.
+/// A response of several megabytes is streamed, so neither side has to buffer the whole JSON.
 #[tokio::test]
 async fn large_answers_come_in_parts() {
     let directory = tempfile::tempdir().unwrap();
@@ -194,7 +195,7 @@ async fn streams_go_on_while_either_side_speaks() {
     assert_eq!(last["error"], json!({ "code": 4, "message": "context deadline exceeded" }));
 }
 
-/// How many watchers there are, by the metrics.
+/// The number of watchers, according to the metrics.
 fn watchers(home: &Home) -> String {
     let scrape = home.get(home.client_port, "/metrics");
     let line = scrape.lines().find_map(|line| line.strip_prefix("etcd_debugging_mvcc_watcher_total "));
@@ -247,7 +248,7 @@ async fn pages_watch_over_websocket() {
         serde_json::from_str::<Value>(message.to_text().unwrap()).unwrap()["result"].take()
     };
     assert_eq!(next().await["created"], true);
-    // One message, however many frames it takes.
+    // Each response is one message, even if it spans several frames.
     for size in [1, 300_000] {
         let value = "v".repeat(size);
         client

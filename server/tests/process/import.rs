@@ -1,4 +1,5 @@
-//! A directory that the real etcd wrote, through the real binary: killed while it imports, told in the log, raised to 3.7.
+//! Tests the import of real etcd data directories by the real binary: kills during the import, logging, and the upgrade
+//! to 3.7.
 
 use std::fs;
 use std::os::unix::process::ExitStatusExt as _;
@@ -11,7 +12,7 @@ use nix::sys::signal::Signal;
 
 use crate::member::Home;
 
-/// A home whose data directory is the one of a golden case.
+/// Creates a member whose data directory is a copy of a golden case.
 pub(crate) fn home_of(case: &str, directory: &Path) -> Home {
     let home = Home::new(directory);
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/golden/etcd").join(case).join("member");
@@ -25,7 +26,7 @@ pub(crate) fn home_of(case: &str, directory: &Path) -> Home {
     home
 }
 
-/// What etcd answers on the case: its revision, and the hash there.
+/// etcd's revision for the case, and its hash at that revision.
 fn expected(case: &str) -> (i64, u32) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/golden/etcd").join(case).join("expect.json");
     let expect: serde_json::Value = serde_json::from_slice(&fs::read(path).unwrap()).unwrap();

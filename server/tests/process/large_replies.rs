@@ -1,4 +1,4 @@
-//! Replies of many megabytes: they leave in pieces, and their memory goes back to the system.
+//! Tests multi-megabyte replies: they are sent in chunks, and their memory is released to the OS.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use tonic::transport::Channel;
 
 use crate::member::Home;
 
-/// Puts so many keys under `prefix`, with values of so many bytes. Answers them as they are stored.
+/// Puts `keys` keys under `prefix`, with values of `bytes` bytes. Returns them as stored.
 async fn fill(client: &mut KvClient<Channel>, prefix: char, keys: usize, bytes: usize) -> Vec<KeyValue> {
     let mut stored = Vec::new();
     for number in 0..keys {
@@ -38,7 +38,7 @@ fn txn(ops: impl IntoIterator<Item = Request>) -> pb::TxnRequest {
     pb::TxnRequest { success, ..Default::default() }
 }
 
-/// The keys that each range, put and delete answered, at whatever depth.
+/// The keys returned by each range, put and delete, including nested ones.
 fn lists(txn: pb::TxnResponse) -> Vec<Vec<KeyValue>> {
     assert!(txn.succeeded);
     let of_op = |op: pb::ResponseOp| match op.response.unwrap() {

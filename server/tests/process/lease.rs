@@ -1,4 +1,4 @@
-//! Leases of a real process by a real clock: keys go when they must and not before, through renewals and a crash.
+//! Tests leases in a real process with a real clock: keys expire on time and never early, across renewals and a crash.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,7 +15,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::member::Home;
 
-/// How late a key may go on a busy machine, beyond what the rules allow.
+/// Extra expiry delay tolerated on a busy machine.
 const SLACK: Duration = Duration::from_millis(1500);
 
 async fn leases(home: &Home) -> LeaseClient<Channel> {
@@ -36,7 +36,7 @@ async fn has(client: &mut KvClient<Channel>, key: &'static str) -> bool {
     client.range(range).await.unwrap().into_inner().count == 1
 }
 
-/// Waits until the key is gone and says when it was last seen, and when no more.
+/// Waits until the key is deleted. Returns when it was last seen and when it was first missing, relative to `since`.
 async fn gone(client: &mut KvClient<Channel>, key: &'static str, since: Instant) -> (Duration, Duration) {
     let mut seen = Duration::ZERO;
     while has(client, key).await {
@@ -84,7 +84,7 @@ async fn a_key_goes_with_its_lease_and_not_before() {
     assert!(seen < Duration::from_millis(2_000) + SLACK, "there {seen:?} after the last renewal");
     assert!(Duration::from_millis(5_800) <= asked.elapsed(), "the renewals held it");
     assert!(has(&mut kv, "freed").await, "a key that was detached stays");
-    // The lessor looks for the answers to what it asked on its next tick.
+    // The lessor collects the results of its revocations on its next tick.
     let metrics = home.counts("etcd_debugging_server_lease_expired_total 2").await;
     for line in [
         "etcd_debugging_lease_granted_total 2",
@@ -99,7 +99,7 @@ async fn a_key_goes_with_its_lease_and_not_before() {
     }
 }
 
-/// Puts without end, `FLOOD` of them at any time; the counter tells how many were answered.
+/// Keeps `FLOOD` puts in flight. The counter is the number of completed puts.
 fn flood(client: &KvClient<Channel>) -> (Vec<tokio::task::JoinHandle<()>>, Arc<AtomicU64>) {
     const FLOOD: usize = 400;
     let answered = Arc::new(AtomicU64::new(0));
@@ -130,7 +130,7 @@ async fn renewals_and_revocations_go_on_while_clients_flood_the_member() {
     let (renewals, requests) = mpsc::channel(1);
     let mut answers = client.lease_keep_alive(ReceiverStream::new(requests)).await.unwrap().into_inner();
     let begun = Instant::now();
-    // Three times to live, each of them renewed several times; the other lease ends under the flood.
+    // Three TTLs, with several renewals in each. The other lease expires meanwhile.
     while begun.elapsed() < Duration::from_secs(6) {
         renewals.send(pb::LeaseKeepAliveRequest { id: 2 }).await.unwrap();
         assert_eq!(answers.message().await.unwrap().unwrap().ttl, 2);
@@ -169,15 +169,17 @@ async fn leases_outlive_a_crash_with_their_keys() {
     assert_eq!(listed, [pb::LeaseStatus { id: -5 }]);
     let (_, gone_at) = gone(&mut kv, "k", asked).await;
     assert!(Duration::from_secs(3) <= gone_at, "gone after {gone_at:?}");
-    // Time to live, the extension, and the time it takes to lead.
+    // The TTL, the new leader's extension, and the time to become leader.
     assert!(restarted.elapsed() < Duration::from_millis(3_000 + 1_000 + 500) + SLACK, "{:?}", restarted.elapsed());
     let look = pb::LeaseTimeToLiveRequest { id: -5, keys: true };
     let seen = client.lease_time_to_live(look).await.unwrap().into_inner();
     assert_eq!((seen.id, seen.ttl, seen.granted_ttl, seen.keys.len()), (-5, -1, 0, 0));
 }
 
-/// What is left of a lease at an orderly stop is what is left after it. (A member that is killed gives it all of its time again.) The client's connection must end while the test waits for
-/// the member, which would serve it for longer than the lease lives.
+/// A graceful shutdown preserves a lease's remaining TTL; a kill resets it to the full TTL.
+///
+/// The client's connection must close while the test waits for the member to exit. Otherwise the member would keep
+/// serving it for longer than the TTL.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lease_ends_however_often_its_member_is_told_to_end() {
     const TTL: i64 = 4;
@@ -187,7 +189,7 @@ async fn a_lease_ends_however_often_its_member_is_told_to_end() {
     let granted = Instant::now();
     grant(&mut leases(&home).await, 7, TTL).await;
     attach(&mut kv, "k", 7).await;
-    // Each life takes a second of it at least, and none of them is as long as the lease's.
+    // Each run of the process uses up at least one second of the TTL, but is shorter than the TTL.
     for life in 0..10 {
         tokio::time::sleep(Duration::from_millis(1_700)).await;
         if !has(&mut kv, "k").await {

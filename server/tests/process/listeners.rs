@@ -1,4 +1,4 @@
-//! Which address serves what: gRPC, HTTP, and metrics alone.
+//! Tests which listener serves gRPC, HTTP and metrics.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -11,12 +11,12 @@ use tonic::transport::Endpoint;
 
 use crate::member::{Home, free_port};
 
-/// Everything that a port answers to these bytes before it closes.
+/// Sends `bytes` to a port and reads the response until the connection closes.
 fn answer_to(port: u16, bytes: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
     stream.write_all(bytes).unwrap();
     let mut answer = Vec::new();
-    // A connection that is cut off may end in an error.
+    // The read fails if the server resets the connection.
     let _ = stream.read_to_end(&mut answer);
     answer
 }
@@ -47,7 +47,7 @@ async fn http_and_metrics_can_have_ports_of_their_own() {
     }
 }
 
-/// Whoever watches a member wants to know why it does not come up.
+/// Monitoring must be able to show why a member is not coming up.
 #[tokio::test]
 async fn the_port_for_metrics_answers_while_a_member_waits_for_others() {
     let directory = tempfile::tempdir().unwrap();
@@ -95,7 +95,7 @@ async fn pages_in_browsers_get_what_they_are_allowed() {
     assert!(watching.starts_with("http/1.1 404 ") && !watching.contains("access-control"), "{watching}");
 }
 
-/// Two members of one machine that use no port at all, and a client that does not either.
+/// Two members and a client on one machine, none of which uses a TCP port.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_and_members_can_meet_in_the_file_system() {
     let directory = tempfile::tempdir().unwrap();
@@ -134,7 +134,7 @@ async fn clients_and_members_can_meet_in_the_file_system() {
         stream.read_to_string(&mut answer).is_ok() && answer.starts_with("HTTP/1.1 200 ")
     };
     assert!(is_healthy(), "{}", members[1].1.log());
-    // Who is killed leaves its sockets, and finds them again.
+    // A killed member leaves its socket files behind, and must be able to restart despite them.
     members[1].0.signal(Signal::SIGKILL);
     members[1].0.wait();
     assert!(path.exists());

@@ -1,4 +1,4 @@
-//! Writers that remember what was acknowledged to them, and the check that it is all there.
+//! A write load that records every acknowledged write, and a check that none was lost.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,18 +11,17 @@ use tonic::transport::Channel;
 
 const WRITERS: usize = 8;
 
-/// One acknowledged write.
 #[derive(Clone, Debug, Eq, PartialEq)]
 struct Written {
     key: String,
     value: String,
 }
 
-/// Everything that was acknowledged, by revision, over all lives of the member.
+/// All acknowledged writes by revision, across restarts of the member.
 #[derive(Default)]
 pub(crate) struct Load {
     by_revision: Arc<Mutex<BTreeMap<i64, Written>>>,
-    /// Each writer's next number. It goes on over restarts, so a value is written once.
+    /// Each writer's sequence number. It continues across restarts, so every value is unique.
     next: Arc<Mutex<[u64; WRITERS]>>,
     checked: i64,
 }
@@ -32,7 +31,7 @@ impl Load {
         self.by_revision.lock().unwrap().len() as u64
     }
 
-    /// Writes until `kill` was called after `life`.
+    /// Writes for `life`, then calls `kill` and stops.
     pub(crate) async fn run(&self, client: &KvClient<Channel>, life: Duration, kill: impl FnOnce()) {
         let over = Arc::new(AtomicBool::new(false));
         let writers: Vec<_> = (0..WRITERS)
@@ -69,14 +68,15 @@ impl Load {
         }
     }
 
-    /// As [`Self::check`], of what is left when everything before `compacted` is gone.
+    /// Like [`Self::check`], for the writes that survive a compaction at `compacted`.
     pub(crate) async fn check_since(&mut self, client: &KvClient<Channel>, compacted: i64) {
         self.by_revision.lock().unwrap().retain(|revision, _| compacted <= *revision);
         self.checked = 0;
         self.check(client).await;
     }
 
-    /// Every acknowledged write is found at its revision: all since the last check, and a sample of the older ones.
+    /// Asserts that acknowledged writes are readable at their revisions: all since the last check, and a sample of
+    /// older ones.
     pub(crate) async fn check(&mut self, client: &KvClient<Channel>) {
         let acknowledged = self.by_revision.lock().unwrap().clone();
         let mut client = client.clone();

@@ -1,4 +1,4 @@
-//! Locks and elections, as clients of their services meet them.
+//! Tests the lock and election services from a client's point of view.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use tonic::{Code, Request, Status};
 
 use crate::member::Home;
 
-/// Longer than a test takes.
+/// A lease TTL that outlasts every test.
 const HOLDER_SECONDS: i64 = 600;
 
 fn channel(home: &Home) -> Channel {
@@ -32,7 +32,7 @@ async fn grant(home: &Home, ids: impl IntoIterator<Item = i64>) {
     }
 }
 
-/// Asks for the lock `job`, on a connection of its own.
+/// Requests the lock `job` on a new connection.
 fn lock(home: &Home, lease: i64) -> JoinHandle<Result<LockResponse, Status>> {
     let channel = channel(home);
     tokio::spawn(async move {
@@ -51,7 +51,7 @@ async fn keys(client: &mut KvClient<Channel>) -> Vec<String> {
     found.into_iter().map(|kv| String::from_utf8(kv.key.to_vec()).unwrap()).collect()
 }
 
-/// Waits until there are just these keys, in the order of their names.
+/// Waits until exactly these keys exist, in lexical order.
 async fn until_keys(client: &mut KvClient<Channel>, expected: &[&str]) {
     for _ in 0..1_000 {
         if keys(client).await == expected {
@@ -103,7 +103,7 @@ async fn a_lock_goes_from_holder_to_holder_in_order_and_past_those_who_left() {
     assert!(!metrics.contains("v3electionpb"), "nobody has asked for a leader");
 }
 
-/// Who campaigns for `team` with this lease and proclaims its own name.
+/// Campaigns for `team` with this lease and proclaims `value`.
 fn campaign(home: &Home, lease: i64, value: &'static str) -> JoinHandle<Result<LeaderKey, Status>> {
     let channel = channel(home);
     tokio::spawn(async move {
@@ -204,7 +204,7 @@ async fn rights_hold_and_a_wait_may_outlast_its_token() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     };
     until_count(3).await;
-    // A token that nobody uses is forgotten a while after its time.
+    // An unused token expires some time after its TTL.
     let probe = async || {
         tokio::time::sleep(Duration::from_millis(2_500)).await;
         let range = pb::RangeRequest { key: "job/".into(), ..Default::default() };

@@ -1,6 +1,6 @@
-//! The real binary: killed under load, told to end, refused, and fed bad input.
+//! End-to-end tests of the real binary: kills under load, signals, rejected startups and bad input.
 //!
-//! `KILLS=200 cargo test -p detcd-server --test process` makes the long runs of kills; the default is a sample.
+//! `KILLS=200 cargo test -p detcd-server --test process` runs the long kill tests; the default is a small sample.
 #![allow(clippy::unwrap_used, clippy::print_stderr)]
 
 mod auth;
@@ -54,7 +54,7 @@ async fn kills_under_load_lose_nothing_that_was_acknowledged() {
     for round in 0..kills {
         let (mut member, client) = home.start().await;
         load.check(&client).await;
-        // From the first moments of a life to the middle of a batch commit.
+        // Vary the kill time from just after startup to the middle of a batch commit.
         let life = Duration::from_millis(5 + u64::from(round * 37 % 250));
         load.run(&client, life, || member.signal(Signal::SIGKILL)).await;
         assert_eq!(member.wait().signal(), Some(9));
@@ -71,7 +71,7 @@ async fn a_signal_ends_the_member_by_that_signal_and_a_restart_has_everything() 
     let home = Home::new(directory.path());
     for (lives, signal) in [Signal::SIGTERM, Signal::SIGINT].into_iter().enumerate() {
         let (mut member, mut client) = home.start().await;
-        // The first reply may overtake the line.
+        // The first response may arrive before the line is logged.
         let told = (0..200).any(|_| {
             std::thread::sleep(Duration::from_millis(5));
             home.log().matches("ready to serve client requests").count() > lives
@@ -130,7 +130,7 @@ async fn bad_requests_get_etcds_errors_and_the_member_lives() {
     assert_eq!(response.header.unwrap().revision, 2, "nothing that was refused made a revision");
 }
 
-/// The log has released its first entries: what they held was in the store alone.
+/// After a snapshot, the state of the first entries exists only in the store.
 #[tokio::test]
 async fn a_store_that_is_missing_is_not_replaced_by_an_empty_one() {
     let directory = tempfile::tempdir().unwrap();
@@ -160,7 +160,7 @@ async fn a_store_that_is_missing_is_not_replaced_by_an_empty_one() {
     assert_eq!(std::fs::read_dir(&log).unwrap().count(), files);
 }
 
-/// What a page in a browser may send to another origin without asking first.
+/// Covers the requests that a web page can send cross-origin without a CORS preflight.
 #[tokio::test]
 async fn only_grpc_reaches_the_services() {
     let directory = tempfile::tempdir().unwrap();
@@ -179,7 +179,7 @@ async fn only_grpc_reaches_the_services() {
         let request = http::Request::builder().method(method).uri(path).header("content-type", kind);
         tower::ServiceExt::oneshot(channel.clone(), request.body(body).unwrap())
     };
-    // The responses are those of etcd 3.7.5.
+    // The expected responses are those of etcd 3.7.5.
     for method in ["GET", "PUT", "DELETE", "OPTIONS"] {
         let response = send(method, "/etcdserverpb.KV/Put", "application/grpc").await.unwrap();
         assert_eq!(response.status(), 405, "{method}");
@@ -210,7 +210,7 @@ async fn http_answers_as_etcd_does() {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
     let (_member, _client) = home.start().await;
-    // The cluster's version is decided right after the member is ready.
+    // The cluster version is set shortly after the member is ready.
     let decided = (0..100).any(|_| {
         std::thread::sleep(Duration::from_millis(10));
         home.get(home.client_port, "/version").contains("\"etcdcluster\":\"3.7.0\"")
@@ -283,7 +283,8 @@ async fn a_member_that_serves_gets_no_huge_pages() {
     assert!(!status.contains("THP_enabled:\t1"), "{status}");
 }
 
-/// Several megabytes leave in pieces: to the client they are one message, also when it asks on one connection for several at once, or goes away in the middle.
+/// A response of several megabytes is sent in chunks. The client must still see one message, even with concurrent
+/// requests on one connection or after cancelling one midway.
 #[tokio::test]
 async fn large_ranges_arrive_whole() {
     const KEYS: i64 = 400;
@@ -299,7 +300,7 @@ async fn large_ranges_arrive_whole() {
             .unwrap();
     }
     let all = pb::RangeRequest { key: "large-".into(), range_end: "large.".into(), ..Default::default() };
-    // Counted is a message when it begins to leave, and once.
+    // A message is counted once, when sending starts.
     let sent = || {
         let counts = |line: &&str| line.starts_with("grpc_server_msg_sent_total{") && line.contains(r#"="Range""#);
         let metrics = home.get(home.client_port, "/metrics");

@@ -1,4 +1,4 @@
-//! Defragmentation and snapshots of the real binary, while clients write and across kills.
+//! Tests defragmentation and snapshots of the real binary, under concurrent writes and across kills.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -20,7 +20,7 @@ async fn maintenance(home: &Home) -> MaintenanceClient<Channel> {
     MaintenanceClient::connect(format!("http://127.0.0.1:{}", home.client_port)).await.unwrap()
 }
 
-/// Some megabytes under ten keys.
+/// Writes 8 kB values to ten keys.
 async fn fill(client: &mut KvClient<Channel>, puts: u32) {
     for number in 0..puts {
         let value = Bytes::from(vec![b'a' + (number % 26) as u8; 8_000]);
@@ -29,7 +29,7 @@ async fn fill(client: &mut KvClient<Channel>, puts: u32) {
     }
 }
 
-/// The pieces of a snapshot, checked as they come; the file, and the version that they tell.
+/// Downloads a snapshot and validates its chunks. Returns the file and the reported version.
 async fn snapshot(home: &Home) -> (Vec<u8>, String) {
     let mut stream = maintenance(home).await.snapshot(pb::SnapshotRequest {}).await.unwrap().into_inner();
     let (mut file, mut pieces) = (Vec::new(), Vec::new());
@@ -50,7 +50,7 @@ async fn snapshot(home: &Home) -> (Vec<u8>, String) {
     (file, hash.version)
 }
 
-/// The rows of a bucket.
+/// Reads the rows of a bucket from a snapshot file.
 async fn rows(file: &[u8], bucket: &str) -> Vec<(Bytes, Bytes)> {
     let directory = tempfile::tempdir().unwrap();
     let path: PathBuf = directory.path().join("db");
@@ -74,7 +74,7 @@ async fn a_snapshot_is_etcds_database_file_of_everything_that_was_acknowledged()
     client.delete_range(pb::DeleteRangeRequest { key: "big-3".into(), ..Default::default() }).await.unwrap();
     let (file, version) = snapshot(&home).await;
     assert_eq!(version, "3.7.0");
-    // Each put is a row, and so is the deletion; nothing is left in the batch that was being filled.
+    // One row per put and one for the delete, including those that were still in the open batch.
     let keys = rows(&file, "key").await;
     assert_eq!(keys.len(), 601);
     assert_eq!(keys[600].0.last(), Some(&b't'));
@@ -93,7 +93,7 @@ async fn copies_are_made_one_after_the_other_and_for_everybody() {
     let home = Home::new(directory.path());
     let (_member, mut client) = home.start().await;
     fill(&mut client, 300).await;
-    // More than may exist at once, some of them never read.
+    // Request more snapshots than can exist at once, and never read some of them.
     let mut stuck = Vec::new();
     for _ in 0..7 {
         stuck.push(maintenance(&home).await.snapshot(pb::SnapshotRequest {}).await.unwrap().into_inner());
@@ -114,7 +114,7 @@ async fn defragmentation_gives_room_back_while_clients_write_and_kills_lose_noth
     load.run(&client, Duration::from_millis(50), || ()).await;
     let size = |status: &pb::StatusResponse| (status.db_size, status.db_size_in_use);
     for kill in [3, 30, 80, 150] {
-        // In the middle of it, more or less.
+        // Kill the member roughly in the middle of the defragmentation.
         let mut asking = maintenance(&home).await;
         let asked = tokio::spawn(async move { asking.defragment(pb::DefragmentRequest {}).await });
         load.run(&client, Duration::from_millis(kill), || member.signal(Signal::SIGKILL)).await;
@@ -132,7 +132,7 @@ async fn defragmentation_gives_room_back_while_clients_write_and_kills_lose_noth
     let compacted = first_big.into_inner().kvs[0].mod_revision;
     client.compact(pb::CompactionRequest { revision: compacted, physical: true }).await.unwrap();
     let mut asking = maintenance(&home).await;
-    // The sizes are those of the last commit, and the sweep's last batch may be on its way.
+    // The sizes are those of the last commit, and the sweep's last batch may still be in flight.
     tokio::time::sleep(Duration::from_millis(300)).await;
     let before = asking.status(pb::StatusRequest {}).await.unwrap().into_inner();
     assert!(size(&before).1 * 4 < size(&before).0, "most of it is free: {:?}", size(&before));

@@ -1,4 +1,4 @@
-//! A real detcd process on free loopback ports, and a client for it. Killed when dropped.
+//! Runs a real detcd process on free loopback ports and connects a client to it. The process is killed when dropped.
 
 use std::fs::File;
 use std::net::TcpStream;
@@ -14,15 +14,15 @@ use tonic::transport::{Channel, Endpoint};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Where a member lives.
+/// A member's directory, ports and command line. It outlives the member's processes.
 pub(crate) struct Home {
     pub directory: PathBuf,
     pub client_port: u16,
     pub peer_port: u16,
     name: String,
-    /// `--initial-cluster`, if the member is not alone.
+    /// `--initial-cluster`, unless this is a single-member cluster.
     cluster: Option<String>,
-    /// More arguments.
+    /// Extra command-line arguments.
     args: Vec<String>,
 }
 
@@ -31,7 +31,7 @@ pub(crate) struct Member {
     child: Child,
 }
 
-/// The ports from here on are below those that the kernel gives to clients, so nobody takes a member's while it is down.
+/// Ports from here on are below the ephemeral range, so no client socket takes a member's port while it is down.
 const FIRST_PORT: u16 = 10_000;
 const PORTS: u16 = 20_000;
 
@@ -42,7 +42,8 @@ pub(crate) fn free_port() -> u16 {
     loop {
         let next = NEXT_PORT.fetch_add(1, Ordering::Relaxed);
         let port = FIRST_PORT + (process + next % PORTS) % PORTS;
-        // Not by listening: a process that another test starts meanwhile would hold the socket for a moment.
+        // Probe by connecting, not listening: a process that another test spawns meanwhile would briefly inherit the
+        // socket.
         if TcpStream::connect(("127.0.0.1", port)).is_err() {
             return port;
         }
@@ -61,7 +62,7 @@ impl Home {
         }
     }
 
-    /// One of several. Its ports must be its own even while it does not run.
+    /// A member of a larger cluster. Its ports must stay reserved even while it is not running.
     pub(crate) fn of_cluster(directory: &Path, name: &str, client_port: u16, peer_port: u16) -> Self {
         std::fs::create_dir_all(directory).unwrap();
         let directory = directory.to_owned();
@@ -72,24 +73,24 @@ impl Home {
         format!("http://127.0.0.1:{}", self.peer_port)
     }
 
-    /// As `--initial-cluster` has it.
+    /// The member's entry in `--initial-cluster`.
     pub(crate) fn in_cluster(&self) -> String {
         format!("{}={}", self.name, self.peer_url())
     }
 
-    /// From now on the member is started with this cluster and state.
+    /// Sets `--initial-cluster` and `--initial-cluster-state` for future starts, replacing any extra arguments.
     pub(crate) fn place(&mut self, cluster: &str, state: &str) {
         self.cluster = Some(cluster.to_owned());
         self.args = vec![format!("--initial-cluster-state={state}")];
     }
 
-    /// From now on the member is started without a list of founders, and with these arguments.
+    /// Makes future starts use `args` and no list of initial members.
     pub(crate) fn discover(&mut self, args: &[&str]) {
         self.place("", "new");
         self.add(args);
     }
 
-    /// Waits until the log has this.
+    /// Waits until the server log contains `text`.
     pub(crate) async fn logs(&self, text: &str) {
         let began = Instant::now();
         while !self.log().contains(text) {
@@ -98,7 +99,7 @@ impl Home {
         }
     }
 
-    /// Waits until the metrics have this, and answers them.
+    /// Waits until the metrics contain `text`, and returns them.
     pub(crate) async fn counts(&self, text: &str) -> String {
         let began = Instant::now();
         loop {
@@ -111,18 +112,17 @@ impl Home {
         }
     }
 
-    /// From now on the member is started to go on alone.
+    /// Adds `--force-new-cluster` to future starts.
     pub(crate) fn force(&mut self) {
         self.args.push("--force-new-cluster".to_owned());
     }
 
-    /// The same with more arguments.
     pub(crate) fn with(mut self, args: &[&str]) -> Self {
         self.add(args);
         self
     }
 
-    /// From now on the member is started with these arguments, too.
+    /// Adds arguments to future starts.
     pub(crate) fn add(&mut self, args: &[&str]) {
         self.args.extend(args.iter().map(|arg| (*arg).to_owned()));
     }
@@ -155,7 +155,7 @@ impl Home {
         command
     }
 
-    /// The same command, after a few words to the shell: `ulimit -n 1024`.
+    /// Like [`Home::command`], but runs `words`, such as `ulimit -n 1024`, in a shell first.
     pub(crate) fn command_after(&self, words: &str) -> Command {
         let (plain, log) = (self.command(), File::options().append(true).open(self.directory.join("log")).unwrap());
         let mut command = Command::new("sh");
@@ -164,19 +164,19 @@ impl Home {
         command
     }
 
-    /// Starts the member without waiting for it.
+    /// Starts the member without waiting for it to be ready.
     pub(crate) fn spawn(&self) -> Member {
         Member::run(self.command())
     }
 
-    /// Starts the member and waits until it serves.
+    /// Starts the member and waits until it serves requests.
     pub(crate) async fn start(&self) -> (Member, KvClient<Channel>) {
         let mut member = self.spawn();
         let client = self.serves(&mut member).await;
         (member, client)
     }
 
-    /// Waits until the member serves.
+    /// Waits until the member serves requests.
     pub(crate) async fn serves(&self, member: &mut Member) -> KvClient<Channel> {
         let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{}", self.client_port)).unwrap();
         let began = Instant::now();
@@ -184,9 +184,9 @@ impl Home {
             if let Ok(channel) = endpoint.connect().await {
                 let mut client = KvClient::new(channel);
                 let probe = detcd_proto::etcdserverpb::RangeRequest { key: "probe".into(), ..Default::default() };
-                // Whoever has no name is told so by a member that serves others.
+                // With authentication enabled, this error shows that the member is serving.
                 let is_served = |why: tonic::Status| why.message() == "etcdserver: user name is empty";
-                // A member that has not joined yet lets requests wait.
+                // A member that has not joined yet holds requests.
                 let answered = tokio::time::timeout(PATIENCE, client.range(probe)).await;
                 if answered.is_ok_and(|answer| answer.map_or_else(is_served, |_| true)) {
                     return client;
@@ -198,12 +198,12 @@ impl Home {
         }
     }
 
-    /// One HTTP/1.1 request; the whole answer as text.
+    /// Sends an HTTP/1.1 GET request and returns the raw response.
     pub(crate) fn get(&self, port: u16, path: &str) -> String {
         self.request(port, &format!("GET {path}"), "", b"")
     }
 
-    /// One HTTP/1.1 request of any kind; the whole answer as text.
+    /// Sends any HTTP/1.1 request and returns the raw response.
     pub(crate) fn request(&self, port: u16, line: &str, headers: &str, body: &[u8]) -> String {
         use std::io::{Read as _, Write as _};
         let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
@@ -224,12 +224,12 @@ impl Member {
         self.child.id()
     }
 
-    /// Runs a command that starts a member in its own way.
+    /// Starts a member with a custom command.
     pub(crate) fn run(mut command: Command) -> Self {
         Self { child: command.spawn().unwrap() }
     }
 
-    /// How nice its thread of this name is.
+    /// The nice value of the thread with this name.
     pub(crate) fn niceness(&self, thread: &str) -> i32 {
         let tasks = std::fs::read_dir(format!("/proc/{}/task", self.child.id())).unwrap();
         let mut stats = tasks.filter_map(|task| std::fs::read_to_string(task.unwrap().path().join("stat")).ok());
@@ -246,11 +246,12 @@ impl Member {
         kill(pid, signal).unwrap();
     }
 
-    /// Stops the process, and waits until none of its threads goes on: on a busy machine the others do, until the one that takes the signal has its turn.
+    /// Sends SIGSTOP and waits until all threads have stopped. On a busy machine, the other threads keep running until
+    /// the one that receives the signal is scheduled.
     pub(crate) fn pause(&self) {
         self.signal(Signal::SIGSTOP);
         let (tasks, began) = (format!("/proc/{}/task", self.child.id()), Instant::now());
-        // The state follows the name, which is in brackets.
+        // The state follows the thread name, which is in parentheses.
         let is_stopped = |stat: String| stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with('T'));
         let goes_on = || {
             let threads = std::fs::read_dir(&tasks).unwrap().map(|task| task.unwrap().path().join("stat"));
@@ -262,7 +263,7 @@ impl Member {
         }
     }
 
-    /// Waits for the process to end.
+    /// Waits for the process to exit.
     pub(crate) fn wait(&mut self) -> ExitStatus {
         let began = Instant::now();
         loop {

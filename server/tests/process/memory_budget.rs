@@ -1,6 +1,6 @@
-//! Clients cannot make a member exceed its memory budget, and other clients are served meanwhile.
+//! Tests that clients cannot make a member exceed its memory budget, and that other clients are still served.
 //!
-//! `make memory-drill` plays the same at full size, beside etcd.
+//! `make memory-drill` runs the same scenarios at full size and compares with etcd.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -18,7 +18,7 @@ use crate::watch::{Watcher, prefix};
 
 const MIB: usize = 1 << 20;
 
-/// A member with the smallest budget: 19 MiB for responses, 8 for requests, 4 for watch events.
+/// Starts a member with the smallest budget: 19 MiB for responses, 8 for requests and 4 for watch events.
 async fn start(directory: &tempfile::TempDir) -> (Home, Member, KvClient<Channel>) {
     let home = Home::new(directory.path()).with(&["--memory-budget=64MiB", "--max-txn-ops=1000"]);
     let (member, client) = home.start().await;
@@ -57,7 +57,7 @@ fn delete(prefix: &str, prev_kv: bool) -> pb::DeleteRangeRequest {
     pb::DeleteRangeRequest { key, range_end, prev_kv }
 }
 
-/// The events of the next response, or of all its fragments, and the number of messages.
+/// Returns the events of the next response, across all its fragments, and the number of messages.
 async fn next_events(watcher: &mut Watcher) -> (Vec<Event>, usize) {
     let (mut events, mut messages) = (Vec::new(), 0);
     loop {
@@ -114,7 +114,7 @@ async fn operations_are_counted_before_they_are_decoded() {
     let before = peak_bytes(&member);
     let empty = pb::TxnRequest { success: vec![pb::RequestOp::default(); 1_000_000], ..Default::default() };
     assert_eq!(client.txn(empty).await.unwrap_err().message(), "etcdserver: too many operations in txn request");
-    // Within --max-txn-ops on every path.
+    // Every path through this transaction stays within --max-txn-ops.
     let inner = txn(vec![Request::RequestTxn(pb::TxnRequest::default()); 490]);
     let refused = client.txn(txn(vec![Request::RequestTxn(inner); 490])).await.unwrap_err();
     assert!(refused.code() == Code::ResourceExhausted && refused.message().contains("240590 operations"), "{refused}");
@@ -159,7 +159,7 @@ async fn a_transaction_sees_its_own_large_delete_and_a_restart_keeps_it() {
     let revision = client.range(range("b")).await.unwrap().into_inner().header.unwrap().revision;
     let put = |key: &'static str| Request::RequestPut(pb::PutRequest { key: key.into(), ..Default::default() });
     let one = pb::DeleteRangeRequest { key: key("a", 8_000), ..Default::default() };
-    // etcd's check for duplicate keys lets a delete "from this key on" overlap puts.
+    // etcd's duplicate key check allows an open-ended delete to overlap puts.
     let from = pb::DeleteRangeRequest { key: key("a", 1), range_end: vec![0].into(), prev_kv: false };
     let (from, again) = (Request::RequestDeleteRange(from), Request::RequestDeleteRange(delete("a009", false)));
     let ops =
@@ -208,7 +208,7 @@ async fn incomplete_http_headers_are_charged_and_refused_beyond_the_share() {
     let sockets: Vec<_> = (0..300)
         .map(|_| {
             let mut socket = TcpStream::connect(("127.0.0.1", home.client_port)).unwrap();
-            // A refused connection is reset.
+            // A rejected connection is reset.
             let _ = socket.write_all(head.as_bytes());
             socket
         })

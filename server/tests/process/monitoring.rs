@@ -1,10 +1,11 @@
-//! What monitoring sees of the real binary. Names and values are compared with etcd's by the conformance tests; here, that they are there at all.
+//! Checks that the real binary exposes its metrics and status pages. The conformance tests compare names and values
+//! with etcd's.
 
 use detcd_proto::etcdserverpb as pb;
 
 use crate::member::{Home, free_port};
 
-/// What a scrape says of one series.
+/// The value of one series in a scrape.
 pub(crate) fn value(scrape: &str, series: &str) -> Option<f64> {
     let line = scrape.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
     line.and_then(|text| text.parse().ok())

@@ -1,4 +1,4 @@
-//! The network as operators know it: sockets, load balancers, name servers that are silent.
+//! Tests operational network behavior: socket options, load balancer probes and unresponsive DNS servers.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
@@ -16,7 +16,7 @@ use crate::member::Home;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// A put on a connection of its own.
+/// Sends a put on a new connection.
 async fn put(home: &Home) {
     let putting = async {
         let url = format!("http://127.0.0.1:{}", home.client_port);
@@ -26,7 +26,8 @@ async fn put(home: &Home) {
     tokio::time::timeout(PATIENCE, putting).await.expect("it is answered");
 }
 
-/// Whether the test runs where it has the network and `/etc` for itself: its program is run again there, and the first run has nothing more to do.
+/// Whether the test is running in private network and mount namespaces. If not, runs it again in such namespaces and
+/// returns false, because the outer run has nothing left to do.
 fn is_apart(test: &str) -> bool {
     const APART: &str = "DETCD_TEST_APART";
     if std::env::var_os(APART).is_some() {
@@ -38,7 +39,7 @@ fn is_apart(test: &str) -> bool {
         command
     };
     if !unshare("ip link set lo up").output().is_ok_and(|done| done.status.success()) {
-        // Past the harness, which would swallow it.
+        // Write to stderr directly, because the test harness would capture `eprintln!`.
         let _ = writeln!(std::io::stderr(), "{test} is left out: this machine gives no namespaces (unshare, ip)");
         return false;
     }
@@ -50,12 +51,12 @@ fn is_apart(test: &str) -> bool {
     false
 }
 
-/// The time that each connection has until it is asked whether the other side is there, if it has one.
+/// For each matching connection, the time until its next TCP keepalive probe, if that timer is running.
 fn asked_after(is_meant: impl Fn(u16, u16) -> bool) -> Vec<Option<Duration>> {
     let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
     let rows = table.lines().skip(1).map(|line| line.split_whitespace().collect::<Vec<_>>());
     let port = |address: &str| u16::from_str_radix(address.split(':').nth(1).unwrap(), 16).unwrap();
-    // Established; the timer is named by a digit, its time is in hundredths.
+    // State 01 is ESTABLISHED. The timer column holds the timer type and the time left in hundredths of a second.
     let open = rows.filter(|row| row[3] == "01" && is_meant(port(row[1]), port(row[2])));
     let timers =
         open.map(|row| row[5].split_once(':').unwrap()).map(|(timer, left)| (timer.to_owned(), left.to_owned()));
@@ -72,12 +73,12 @@ async fn every_connection_is_asked_whether_the_other_side_is_there() {
     let homes = || cluster.nodes.iter().map(|node| &node.home);
     let peers: Vec<u16> = homes().map(|home| home.peer_port).collect();
     let clients: Vec<u16> = homes().map(|home| home.client_port).collect();
-    // Both ends of what members say to each other, and the members' end of what clients say.
+    // Both ends of peer connections, and the server end of client connections.
     let is_meant = |from: u16, to: u16| peers.contains(&from) || peers.contains(&to) || clients.contains(&from);
     let began = Instant::now();
     loop {
         let times = asked_after(is_meant);
-        // One whose bytes are under way has another timer for the moment.
+        // A connection with data in flight temporarily shows another timer.
         if 8 <= times.len() && times.iter().all(|time| time.is_some_and(|time| time <= Duration::from_secs(30))) {
             break;
         }
@@ -144,7 +145,7 @@ async fn a_port_is_shared_if_both_sides_want_it() {
     }
 }
 
-/// A client that does not answer is asked, and given up.
+/// An unresponsive client is pinged and then disconnected.
 #[tokio::test]
 async fn silent_clients_of_grpc_are_asked_and_given_up() {
     const SETTINGS: &[u8] = &[0, 0, 0, 4, 0, 0, 0, 0, 0];
@@ -171,7 +172,7 @@ async fn silent_clients_of_grpc_are_asked_and_given_up() {
     assert!(frames.contains(&PING), "{frames:?}");
 }
 
-/// HAProxy's plain `option httpchk` asks so.
+/// HAProxy's default `option httpchk` sends an OPTIONS request.
 #[tokio::test]
 async fn load_balancers_ask_for_options() {
     let directory = tempfile::tempdir().unwrap();
@@ -198,7 +199,7 @@ async fn load_balancers_ask_for_options() {
     }
 }
 
-/// A lookup takes two and a half minutes here. Nothing waits for it: no other member, not the end, and not the next start.
+/// A DNS lookup takes two and a half minutes here. It must not block requests, shutdown or the next startup.
 #[tokio::test]
 async fn silent_name_servers_hold_nothing_up() {
     if !is_apart("network::silent_name_servers_hold_nothing_up") {

@@ -1,4 +1,4 @@
-//! A member that has more requests than it can take.
+//! Load shedding in an overloaded member.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,18 +15,18 @@ use tonic::transport::Channel;
 use crate::cluster::Cluster;
 
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Together more than the driver's queue and the entries that may wait for apply.
+/// Together these exceed the driver's queue plus the entries that may wait for apply.
 const CONNECTIONS: usize = 16;
 const REQUESTS_EACH: usize = 1_000;
 
-/// Two floods at once leave a small machine no time to answer either.
+/// Serializes the tests, because a small machine cannot serve two floods at once.
 static ONE_FLOOD: Mutex<()> = Mutex::const_new(());
 
 fn put(key: String) -> pb::PutRequest {
     pb::PutRequest { key: key.into(), ..Default::default() }
 }
 
-/// Asks again and again for what takes longer to apply than to send, and counts how often that is too much.
+/// Repeatedly sends a transaction that is slower to apply than to send, and counts the `too many requests` errors.
 async fn flood(mut client: KvClient<Channel>, refused: Arc<AtomicU64>) {
     let unchanged = pb::Compare {
         key: "key".into(),
@@ -46,7 +46,7 @@ async fn flood(mut client: KvClient<Channel>, refused: Arc<AtomicU64>) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flood_is_refused_and_whoever_asks_for_little_is_served() {
     let _alone = ONE_FLOOD.lock().await;
-    // With it requests may wait for 25 s, which a busy machine needs.
+    // This election timeout raises the request timeout to 25 s, which a busy machine needs.
     let cluster = Cluster::of_with(1, &["--election-timeout=10000", "--log-level=error"]).await;
     let (node, refused) = (&cluster.nodes[0], Arc::new(AtomicU64::new(0)));
     for number in 0..200 {
@@ -80,7 +80,8 @@ async fn a_flood_is_refused_and_whoever_asks_for_little_is_served() {
     }
 }
 
-/// Revokes leases on a connection that floods the member, until it refuses one of them or many writes that were sent beside them.
+/// Revokes leases on a flooding connection. Returns true once a revocation is rejected, or false once many writes sent
+/// alongside them were rejected.
 async fn refuses_revocations_in_a_flood(gate: &str) -> bool {
     const PAIRS: usize = 256;
     const REFUSED_WRITES: usize = 32;
@@ -109,11 +110,11 @@ async fn refuses_revocations_in_a_flood(gate: &str) -> bool {
         if is_too_many(&why) {
             return true;
         }
-        // On a busy machine a request that was let in may be late.
+        // On a busy machine, an admitted request may time out.
         if why.message() == "etcdserver: request timed out" {
             continue;
         }
-        // Only apply knows that there is no such lease: the request went through the log.
+        // Only apply detects a missing lease, so the request went through the Raft log.
         assert_eq!(why.message(), "etcdserver: requested lease not found");
         refused_writes += usize::from(written.as_ref().is_err_and(is_too_many));
     }

@@ -1,4 +1,4 @@
-//! Clients that pack their messages with gzip.
+//! Clients that compress their messages with gzip.
 
 use std::io::{Read as _, Write as _};
 
@@ -13,7 +13,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::member::Home;
 
-/// One call with a packed message. The unpacked answer, or the code.
+/// Makes one call with a compressed request. Returns the decompressed response, or the status code.
 async fn call<T: Message + Default>(channel: &Channel, method: &str, message: &impl Message) -> Result<T, String> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
     encoder.write_all(&message.encode_to_vec()).unwrap();

@@ -55,10 +55,10 @@ async fn a_store_over_its_quota_refuses_growth_until_somebody_makes_room() {
     assert!(home.get(home.client_port, "/health").ends_with("{\"health\":\"false\",\"reason\":\"ALARM NOSPACE\"}\n"));
     assert!(home.get(home.client_port, "/health?exclude=NOSPACE").ends_with("{\"health\":\"true\",\"reason\":\"\"}"));
     assert!(home.get(home.client_port, "/readyz").ends_with("ok\n"));
-    // What does not grow the store goes on.
+    // Requests that do not grow the store still succeed.
     client.delete_range(pb::DeleteRangeRequest { key: "k".into(), ..Default::default() }).await.unwrap();
     client.range(pb::RangeRequest { key: "k".into(), ..Default::default() }).await.unwrap();
-    // A restart with more room remembers the alarm, and only the alarm.
+    // After a restart without a quota, only the persisted alarm still rejects writes.
     member.signal(Signal::SIGKILL);
     member.wait();
     let home = home.with(&["--quota-backend-bytes=-1"]);
@@ -75,7 +75,8 @@ async fn a_store_over_its_quota_refuses_growth_until_somebody_makes_room() {
     assert_eq!(unknown.code(), Code::InvalidArgument);
 }
 
-/// Requests that are refused for another reason as well, and that reason; for one it is a lease that is not there, which only apply finds.
+/// Sends requests that are also invalid for another reason, and returns their errors. Some use a missing lease, which
+/// only apply detects.
 async fn refused_twice(home: &Home, client: &mut KvClient<Channel>) -> Vec<(Code, String)> {
     let put = |key: &str| pb::PutRequest { key: key.to_owned().into(), ..Default::default() };
     let of = |request| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(request)) };
@@ -89,7 +90,7 @@ async fn refused_twice(home: &Home, client: &mut KvClient<Channel>) -> Vec<(Code
         client.txn(txn(vec![of(put(""))])).await.map(drop),
         client.txn(txn(vec![of(put("k")), of(put("k"))])).await.map(drop),
         client.txn(txn(vec![of(put("k")); 129])).await.map(drop),
-        // It costs nothing.
+        // This request has no quota cost.
         client.txn(txn(vec![pb::RequestOp::default()])).await.map(drop),
         client.put(pb::PutRequest { lease: 7, ..put("k") }).await.map(drop),
         client.txn(txn(vec![of(pb::PutRequest { lease: 7, ..put("k") })])).await.map(drop),
@@ -98,7 +99,8 @@ async fn refused_twice(home: &Home, client: &mut KvClient<Channel>) -> Vec<(Code
     refused.map(|refused| refused.map_err(|refused| (refused.code(), refused.message().to_owned())).unwrap_err()).into()
 }
 
-/// As the real etcd 3.7.5 answered them: a store without room comes before what is wrong with a request, an alarm alone behind it.
+/// Matches etcd 3.7.5: an exceeded quota takes precedence over validation errors, but validation errors take precedence
+/// over an alarm alone.
 #[tokio::test]
 async fn requests_that_are_invalid_besides_get_etcds_errors() {
     let no_space = (Code::ResourceExhausted, NO_SPACE.to_owned());

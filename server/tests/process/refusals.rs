@@ -1,4 +1,4 @@
-//! Refusals that send people the right way: what is in the way is told apart from damage, with its path and what to do.
+//! Startup errors distinguish obstacles from corruption, and give the path and the remedy.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
@@ -11,10 +11,10 @@ use nix::sys::signal::Signal;
 use crate::import::home_of;
 use crate::member::{Home, Member};
 
-/// Nobody, on every system that matters.
+/// The ID of the `nobody` user and group on all relevant systems.
 const NOBODY: u32 = 65_534;
 
-/// A member that has run and written, and runs no more.
+/// Starts a member, writes a key, and stops the member.
 async fn stopped(home: &Home) {
     let (mut member, mut client) = home.start().await;
     client.put(pb::PutRequest { key: "k".into(), ..Default::default() }).await.unwrap();
@@ -22,7 +22,7 @@ async fn stopped(home: &Home) {
     member.wait();
 }
 
-/// The last word of a start that is refused: what is wrong, and what to do.
+/// Waits for a refused start, and returns the error and hint of its fatal log line.
 fn refusal(home: &Home, mut member: Member) -> (String, String) {
     assert_eq!(member.wait().code(), Some(1), "{}", home.log());
     let log = home.log();
@@ -32,7 +32,7 @@ fn refusal(home: &Home, mut member: Member) -> (String, String) {
     (text("error"), text("hint"))
 }
 
-/// Starts a member as a user who has no special rights: nobody, if the test is root's.
+/// Starts a member as an unprivileged user: `nobody`, if the test runs as root.
 fn spawn_as_nobody(home: &Home) -> Member {
     let mut command = home.command();
     if fs::metadata("/proc/self").unwrap().uid() == 0 {
@@ -45,7 +45,7 @@ fn set_mode(path: &Path, mode: u32) {
     fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
 }
 
-/// Gives a directory and everything in it to everybody.
+/// Recursively makes a directory accessible to all users.
 fn open_up(path: &Path) {
     let is_directory = path.is_dir();
     set_mode(path, if is_directory { 0o777 } else { 0o666 });
@@ -54,7 +54,8 @@ fn open_up(path: &Path) {
     }
 }
 
-/// Copied or restored as root, started as a user of its own: nothing of it is damaged, and nobody is told so.
+/// A directory copied or restored as root and then used by a service user is not corrupt, and must not be reported as
+/// corrupt.
 #[tokio::test]
 async fn what_the_user_may_not_use_is_not_called_damaged() {
     let directory = tempfile::tempdir().unwrap();
@@ -100,7 +101,7 @@ async fn what_is_damaged_is_called_so() {
     assert!(hint.starts_with("something else lies where a directory belongs"), "{hint}");
 }
 
-/// etcdutl restores a directory with a log of its own, which `--wal-dir` would hide behind that of before.
+/// etcdutl restores a directory with its own WAL, which `--wal-dir` would shadow with the WAL from before the restore.
 #[tokio::test]
 async fn a_restored_directory_is_not_mixed_with_an_older_log() {
     let directory = tempfile::tempdir().unwrap();
@@ -122,7 +123,7 @@ async fn a_restored_directory_is_not_mixed_with_an_older_log() {
     assert!(hint.contains("start without --wal-dir"), "{hint}");
     assert!(!home.data_dir().join("member/lmdb").exists() && names(&inner) == before, "it is left as it was");
 
-    // The same place under another name is no second log.
+    // A symlink to the same directory is not a second WAL.
     symlink(&inner, &apart).unwrap();
     let (_member, _client) = home.start().await;
 }

@@ -1,4 +1,4 @@
-//! Configurations as people and templates write them.
+//! Configurations as users and templates write them.
 
 use std::fs;
 use std::path::Path;
@@ -10,7 +10,7 @@ use nix::sys::signal::Signal;
 
 use crate::member::{Home, Member};
 
-/// A file with what a member needs, as [`Home`] says it by flags, and more.
+/// A config file with the settings that [`Home`] passes as flags, followed by `more`.
 fn file(home: &Home, more: &str) -> String {
     let (client, peer) = (format!("http://127.0.0.1:{}", home.client_port), home.peer_url());
     format!(
@@ -20,13 +20,13 @@ fn file(home: &Home, more: &str) -> String {
     )
 }
 
-/// As Notepad saves it.
+/// Encodes text as Notepad does: UTF-16LE with a BOM and CRLF line endings.
 fn utf16(text: &str) -> Vec<u8> {
     let units = text.replace('\n', "\r\n").encode_utf16().collect::<Vec<u16>>();
     [0xFF, 0xFE].into_iter().chain(units.into_iter().flat_map(u16::to_le_bytes)).collect()
 }
 
-/// Waits until it is so.
+/// Polls the condition for about ten seconds, and panics with `what` if it never holds.
 fn wait_for(what: &str, mut is_so: impl FnMut() -> bool) {
     let so = (0..2000).any(|_| {
         std::thread::sleep(Duration::from_millis(5));
@@ -42,7 +42,7 @@ fn names(directory: &Path) -> Vec<String> {
     names
 }
 
-/// Everything that etcd takes in a file and that means something, or nothing, here: in one start.
+/// One start with every config file quirk that etcd accepts, whether or not the setting has an effect in detcd.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_file_from_windows_and_templates_does_what_it_does_in_etcd() {
     let directory = tempfile::tempdir().unwrap();
@@ -60,7 +60,7 @@ async fn a_file_from_windows_and_templates_does_what_it_does_in_etcd() {
     );
     let path = directory.path().join("etcd.conf.yml");
     fs::write(&path, utf16(&file(&home, &more))).unwrap();
-    // The log is full as soon as there is another line.
+    // The next line triggers a rotation.
     fs::create_dir(&logs).unwrap();
     fs::write(logs.join("detcd.log"), vec![b'\n'; 1 << 20]).unwrap();
 
@@ -94,7 +94,7 @@ async fn a_file_from_windows_and_templates_does_what_it_does_in_etcd() {
     assert_eq!(fs::read_to_string(logs.join("detcd.log")).unwrap(), log, "both outputs have every line");
 }
 
-/// Templates write an empty text for what they do not use.
+/// Templates write an empty string for unused settings.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn empty_flags_and_variables_are_not_set() {
     let directory = tempfile::tempdir().unwrap();
@@ -141,7 +141,7 @@ async fn a_start_can_lock_memory_and_defragment() {
         let line = status.lines().find_map(|line| line.strip_prefix("VmLck:")).map(str::trim).unwrap_or_default();
         !line.is_empty() && line != "0 kB"
     };
-    // Whoever may not lock memory is told so.
+    // Without the privilege to lock memory, the member logs a hint instead.
     wait_for("neither locked nor refused", || locked() || home.log().contains("LimitMEMLOCK=infinity"));
     if !home.log().contains("LimitMEMLOCK=infinity") {
         home.serves(&mut member).await;

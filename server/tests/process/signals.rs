@@ -1,4 +1,4 @@
-//! What signals do to a member: most nothing, some end it in order, whatever it is doing.
+//! Signal handling: most signals are ignored, and the shutdown signals work in every phase.
 
 use std::fs::File;
 use std::os::unix::process::ExitStatusExt as _;
@@ -14,7 +14,7 @@ use crate::member::{Home, Member, free_port};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Signals that etcd goes on after, among them the last of the real-time ones.
+/// Signals that etcd ignores, including the last real-time signal.
 const HARMLESS: [&str; 11] = ["USR1", "USR2", "ALRM", "VTALRM", "PROF", "XCPU", "XFSZ", "IO", "PWR", "35", "64"];
 
 fn send(process: u32, signal: &str) {
@@ -52,14 +52,14 @@ async fn a_member_goes_on_after_signals_that_mean_nothing_to_it() {
     }
 }
 
-/// Whether these tests were begun by `nohup` or its like: then so is every member.
+/// Whether the tests run under `nohup` or similar, in which case every member inherits the ignored SIGHUP.
 fn ignores_hangups() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).unwrap();
     u64::from_str_radix(ignored.trim(), 16).unwrap() & 1 == 1
 }
 
-/// One of three who waits for the others: first for an answer of somebody who never gives it, then for a majority.
+/// One of three members waits for the others: first for a response that never comes, then for a quorum.
 #[test]
 fn a_start_that_waits_is_ended_by_a_signal() {
     for wraps in [false, true] {
@@ -74,7 +74,7 @@ fn a_start_that_waits_is_ended_by_a_signal() {
         home.place(&cluster, "new");
         let expected = |member: &mut Member| {
             let status = member.wait();
-            // As process 1 it exits, and its parent with it.
+            // As PID 1 it exits with code 0, and so does its parent.
             let expected = if wraps { (Some(0), None) } else { (None, Some(Signal::SIGTERM as i32)) };
             assert_eq!((status.code(), status.signal()), expected, "{}", home.log());
         };
@@ -110,7 +110,7 @@ fn can_be_process_1() -> bool {
     as_process_1(&Command::new("true"), Stdio::null()).status().is_ok_and(|status| status.success())
 }
 
-/// The process to end: the one that was started, or the one that it has started.
+/// The PID to signal: the spawned process, or its child if it is wrapped in `unshare`.
 fn innermost(member: &Member, wraps: bool) -> u32 {
     let process = member.id();
     if !wraps {
@@ -120,7 +120,7 @@ fn innermost(member: &Member, wraps: bool) -> u32 {
     children.trim().parse().unwrap()
 }
 
-/// A first start that is cut short anywhere leaves a directory that the next one takes.
+/// A first start that is interrupted at any point leaves a directory that the next start accepts.
 #[tokio::test]
 async fn a_start_may_be_ended_at_any_moment() {
     let directory = tempfile::tempdir().unwrap();
@@ -156,7 +156,7 @@ async fn a_member_that_takes_a_leaders_store_is_ended_by_a_signal() {
     cluster.agree().await;
 }
 
-/// Watchers are served for some seconds after the first signal.
+/// Watchers are still served for a few seconds after the first signal.
 #[tokio::test]
 async fn a_second_signal_does_not_cut_the_end_short() {
     let directory = tempfile::tempdir().unwrap();
@@ -178,7 +178,7 @@ async fn a_second_signal_does_not_cut_the_end_short() {
     assert_eq!(member.wait().signal(), Some(Signal::SIGTERM as i32), "by the first one, in order");
 }
 
-/// The script and its members: they end with the test, however it ends.
+/// Stops the script and its members when the test ends, even on failure.
 struct Script(Member);
 
 impl Drop for Script {
@@ -190,7 +190,7 @@ impl Drop for Script {
     }
 }
 
-/// What `make cluster` runs, as its users treat it.
+/// Tests the script behind `make cluster` as its users would use it.
 #[tokio::test]
 async fn the_cluster_of_the_makefile_goes_on_after_everything_that_etcd_goes_on_after() {
     let directory = tempfile::tempdir().unwrap();
@@ -224,7 +224,7 @@ async fn the_cluster_of_the_makefile_goes_on_after_everything_that_etcd_goes_on_
     assert_eq!(script.0.wait().code(), Some(0), "{}", said());
 }
 
-/// The first of ports that are free where the script wants them, below those that the kernel gives to clients.
+/// Finds a base port for which all of the script's ports are free, below the kernel's ephemeral range.
 fn first_port() -> u16 {
     let is_free = |port| std::net::TcpListener::bind(("127.0.0.1", port)).is_ok();
     let begin = 10_000 + u16::try_from(std::process::id() % 1_000).unwrap() * 20;

@@ -1,4 +1,4 @@
-//! What happens between the start of a process and the moment when its clients are served.
+//! Startup, from process launch until clients are served.
 
 use std::ffi::OsStr;
 use std::io::{Read as _, Write as _};
@@ -17,7 +17,7 @@ use crate::member::{Home, Member, free_port};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Other members of an initial cluster, who are asked and say what the test says.
+/// Listeners that stand in for the other members of an initial cluster, and their `--initial-cluster` entries.
 fn others(count: usize) -> (Vec<TcpListener>, String) {
     let listeners: Vec<TcpListener> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
     let ports = listeners.iter().map(|listener| listener.local_addr().unwrap().port());
@@ -25,7 +25,7 @@ fn others(count: usize) -> (Vec<TcpListener>, String) {
     (listeners, urls.join(","))
 }
 
-/// Takes a question for the cluster's members.
+/// Accepts a `GET /members` request.
 fn asked(listener: &TcpListener) -> TcpStream {
     let (mut socket, _) = listener.accept().unwrap();
     socket.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -42,7 +42,7 @@ async fn a_member_asks_all_others_at_once_and_answers_them_meanwhile() {
     let (listeners, urls) = others(3);
     home.place(&format!("{},{urls}", home.in_cluster()), "new");
     let _member = home.spawn();
-    // All have the question before one has answered.
+    // Every peer receives the request before any of them responds.
     let questions: Vec<TcpStream> = listeners.iter().map(asked).collect();
     let answer = home.get(home.peer_port, "/members");
     assert!(answer.starts_with("HTTP/1.1 503 ") && answer.ends_with("starts for the first time\n"), "{answer}");
@@ -68,7 +68,7 @@ fn an_own_url_under_another_name_is_refused_without_a_question() {
     assert!(listeners[0].accept().is_err(), "nobody was asked");
 }
 
-/// Its port is closed, as after a restart of the others without it.
+/// The third member's port is closed, as when the others restart without it.
 #[tokio::test]
 async fn two_of_three_serve_without_the_third() {
     let mut cluster = Cluster::of(3).await;
@@ -98,7 +98,7 @@ async fn many_keys_are_loaded_from_a_file_after_a_clean_stop_and_from_their_rows
         keys += 1024;
     }
     let mut earlier = None;
-    // The last one finds the file of the first stop.
+    // The last restart finds the stale index file from the first stop.
     for (life, (signal, from)) in
         [(Signal::SIGTERM, "file"), (Signal::SIGKILL, "rows"), (Signal::SIGTERM, "rows")].into_iter().enumerate()
     {
@@ -123,14 +123,14 @@ async fn many_keys_are_loaded_from_a_file_after_a_clean_stop_and_from_their_rows
     }
 }
 
-/// A member that is to tell this socket when it serves.
+/// Spawns a member with `NOTIFY_SOCKET` set to `socket`.
 fn notifying(home: &Home, socket: impl AsRef<OsStr>) -> Member {
     let mut command = home.command();
     command.env("NOTIFY_SOCKET", socket);
     Member::run(command)
 }
 
-/// The message by which the service manager learns that a member serves.
+/// Starts a member and returns its readiness notification.
 fn notified(manager: &UnixDatagram, name: &OsStr) -> String {
     let directory = tempfile::tempdir().unwrap();
     let home = Home::new(directory.path());
@@ -138,7 +138,7 @@ fn notified(manager: &UnixDatagram, name: &OsStr) -> String {
     heard_until(manager, "READY=1").pop().unwrap()
 }
 
-/// The next messages, up to one that has this in it.
+/// Receives messages up to and including the first that contains `last`.
 fn heard_until(manager: &UnixDatagram, last: &str) -> Vec<String> {
     manager.set_read_timeout(Some(PATIENCE)).unwrap();
     let (mut heard, mut message) = (Vec::<String>::new(), [0; 256]);

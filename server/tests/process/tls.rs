@@ -1,4 +1,4 @@
-//! TLS of the real binary: clients with certificates, files that are replaced while it runs, and clusters that change to TLS and back.
+//! TLS in the real binary: client certificates, certificate reloading, and rolling migration to TLS and back.
 
 mod certificates;
 
@@ -26,7 +26,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::cluster::{Cluster, Node};
 use crate::member::{Home, free_port};
 
-/// An authority, and where it puts certificates and keys: `NAME.pem`, `NAME.key`.
+/// A test CA. It writes certificates and keys to its directory as `NAME.pem` and `NAME.key`.
 struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
     directory: PathBuf,
@@ -45,7 +45,8 @@ impl Authority {
         self.directory.join(name).display().to_string()
     }
 
-    /// Signs a certificate for this machine. It is there at once, and its key a moment before, as careful people do it.
+    /// Issues a certificate for localhost. Each file is replaced atomically, the key first, as a careful operator would
+    /// do.
     fn sign(&self, name: &str, file: &str) {
         let mut params = CertificateParams::new(["localhost".to_owned(), "127.0.0.1".to_owned()]).unwrap();
         params.distinguished_name = DistinguishedName::new();
@@ -58,7 +59,7 @@ impl Authority {
         }
     }
 
-    /// A connection to this port, with the certificate in `file` if there is one.
+    /// Connects to `port`, presenting the certificate in `file` if one is given.
     async fn connect(&self, port: u16, file: Option<&str>, alpn: &[u8]) -> io::Result<TlsStream<TcpStream>> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(self.path("ca.pem")).unwrap()).unwrap();
@@ -79,7 +80,7 @@ impl Authority {
         TlsConnector::from(Arc::new(config)).connect(ServerName::try_from("localhost").unwrap(), socket).await
     }
 
-    /// A path of HTTP/1.1, asked for with the certificate in `file`.
+    /// Sends an HTTP/1.1 GET, presenting the certificate in `file`.
     async fn get(&self, port: u16, file: Option<&str>, path: &str) -> io::Result<String> {
         let mut stream = self.connect(port, file, b"http/1.1").await?;
         let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
@@ -90,7 +91,7 @@ impl Authority {
     }
 }
 
-/// The flags of a client port by TLS.
+/// Adds the flags for a client port with mutual TLS.
 fn secured(home: Home, by: &Authority) -> Home {
     let url = format!("https://127.0.0.1:{}", home.client_port);
     home.with(&[
@@ -129,7 +130,7 @@ async fn clients_come_by_tls_and_certificates_are_replaced_while_the_member_runs
     });
     let channel: Channel = Endpoint::from_static("http://localhost").connect_with_connector(connector).await.unwrap();
     let mut client = KvClient::new(channel.clone()).max_decoding_message_size(64 << 20);
-    // Larger than all buffers on the way.
+    // Larger than every buffer on the path.
     let value = vec![b'v'; 1 << 20];
     for key in 0..8 {
         let put = pb::PutRequest { key: format!("k{key}").into(), value: value.clone().into(), ..Default::default() };
@@ -144,7 +145,7 @@ async fn clients_come_by_tls_and_certificates_are_replaced_while_the_member_runs
         let stream = authority.connect(port, Some("anna"), b"h2").await.unwrap();
         stream.get_ref().1.peer_certificates().unwrap()[0].to_vec()
     };
-    // With authentication on, the certificate's name stands for a user.
+    // With authentication enabled, the certificate's common name is the user name.
     let mut users = AuthClient::new(channel);
     for name in ["root", "anna"] {
         let request = pb::AuthUserAddRequest { name: name.into(), password: "p".into(), ..Default::default() };
@@ -172,7 +173,7 @@ async fn clients_come_by_tls_and_certificates_are_replaced_while_the_member_runs
     assert!(log.contains("new certificates cannot be used") && log.contains("there is no certificate in it"), "{log}");
 }
 
-/// What kubeadm writes into the manifest of a control plane's member.
+/// Uses the flags that kubeadm writes into a control plane's etcd manifest.
 #[tokio::test]
 async fn a_member_starts_as_kubeadm_starts_it() {
     let directory = tempfile::tempdir().unwrap();
@@ -237,7 +238,7 @@ async fn a_cluster_changes_to_tls_and_back_member_by_member() {
         format!("--peer-trusted-ca-file={}", authority.path("ca.pem")),
         "--peer-client-cert-auth".to_owned(),
     ];
-    // First all learn to call by TLS, then one after the other is called so.
+    // First give every member the files to dial over TLS, then switch the peer URLs one member at a time.
     for scheme in ["", "https", "http"] {
         for place in 0..3 {
             let node = &mut cluster.nodes[place];

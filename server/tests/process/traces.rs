@@ -1,4 +1,4 @@
-//! Spans of the real binary, at a collector.
+//! Spans that the real binary exports to a collector.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -33,7 +33,7 @@ fn put(trace: &str, flags: &str) -> Request<pb::PutRequest> {
 
 #[tokio::test]
 async fn sampled_requests_reach_a_collector_that_comes_late_with_their_phases() {
-    // A trace of zeros is none, so the rate decides.
+    // An all-zero trace ID is invalid, so the sampling rate decides.
     for (rate, expected) in [("0", 1), ("1000000", 2)] {
         let (directory, address) = (tempfile::tempdir().unwrap(), format!("127.0.0.1:{}", free_port()));
         let mut home =

@@ -1,4 +1,4 @@
-//! Watching through the real binary: every option, a client that does not read, progress, and the end of the member.
+//! Tests watches against the real binary: all options, slow clients, progress notifications and shutdown.
 
 use std::time::{Duration, Instant};
 
@@ -20,7 +20,7 @@ use crate::member::Home;
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// One watch stream and a client to write with.
+/// A watch stream plus a KV client for writes.
 pub(crate) struct Watcher {
     asks: Option<mpsc::Sender<pb::WatchRequest>>,
     responses: Streaming<pb::WatchResponse>,
@@ -37,7 +37,7 @@ impl Watcher {
         Self { asks: Some(asks), responses, kv: KvClient::new(channel) }
     }
 
-    /// The same of a member that is still starting.
+    /// Like `open`, but retries until a starting member accepts connections.
     async fn open_soon(home: &Home) -> Self {
         loop {
             let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{}", home.client_port)).unwrap();
@@ -53,7 +53,7 @@ impl Watcher {
         self.asks.as_ref().unwrap().send(request).await.unwrap();
     }
 
-    /// Creates a watcher and takes the answer.
+    /// Creates a watcher and returns the create response.
     pub(crate) async fn create(&mut self, request: pb::WatchCreateRequest) -> pb::WatchResponse {
         self.ask(RequestUnion::CreateRequest(request)).await;
         let answer = self.next().await;
@@ -65,7 +65,7 @@ impl Watcher {
         tokio::time::timeout(PATIENCE, self.responses.message()).await.unwrap().unwrap().unwrap()
     }
 
-    /// Nothing comes.
+    /// Asserts that no response arrives within 150 ms.
     async fn is_silent(&mut self) {
         let waited = tokio::time::timeout(Duration::from_millis(150), self.responses.message()).await;
         assert!(waited.is_err(), "{waited:?}");
@@ -88,7 +88,7 @@ pub(crate) fn prefix(key: &str) -> pb::WatchCreateRequest {
     pb::WatchCreateRequest { key: key.to_owned().into(), range_end: range_end.into(), ..Default::default() }
 }
 
-/// Revision, key, value and previous value of each event; a delete has no value.
+/// Returns the revision, key, value and previous value of each event. A delete has no value.
 fn plain(events: &[Event]) -> Vec<(i64, String, Option<String>, Option<String>)> {
     let text = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).unwrap();
     let one = |event: &Event| {
@@ -120,7 +120,7 @@ async fn watchers_see_what_they_ask_for() {
     let mut watcher = Watcher::open(&home).await;
     assert_eq!((watcher.put("a1", "x").await, watcher.put("b", "x").await, watcher.delete("a1").await), (2, 3, 4));
 
-    // What was, with what was before it.
+    // Historical events, with previous values.
     let past = pb::WatchCreateRequest { start_revision: 2, prev_kv: true, ..prefix("a") };
     let created = watcher.create(past).await;
     assert_eq!((created.watch_id, revision(&created), created.canceled), (0, 4, false));
@@ -129,12 +129,12 @@ async fn watchers_see_what_they_ask_for() {
     assert_eq!(plain(&events.events), [row(2, "a1", Some("x"), None), row(4, "a1", None, Some("x"))]);
     assert_eq!(events.events[1].kv.as_ref().unwrap().version, 0);
 
-    // What comes, but no puts; and what comes later.
+    // One watcher that filters out puts, and one that starts at a future revision.
     let filtered = pb::WatchCreateRequest { filters: vec![0, 77], watch_id: 9, ..prefix("a") };
     assert_eq!(watcher.create(filtered).await.watch_id, 9);
     let future = pb::WatchCreateRequest { start_revision: 6, ..prefix("a") };
     assert_eq!(watcher.create(future).await.watch_id, 1);
-    // The one that starts later is not there yet.
+    // Progress is withheld while a watcher's start revision is in the future.
     watcher.ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).await;
     watcher.is_silent().await;
     assert_eq!(watcher.put("a2", "y").await, 5);
@@ -152,7 +152,7 @@ async fn watchers_see_what_they_ask_for() {
 
     refusals(&mut watcher).await;
 
-    // A client that asks no more still gets everything.
+    // A client that closes its send side still receives all events.
     watcher.asks = None;
     watcher.is_silent().await;
     assert_eq!(watcher.put("a3", "z").await, 7);
@@ -203,13 +203,13 @@ async fn what_is_compacted_ends_a_watcher_and_nothing_else() {
     let ended = watcher.next().await;
     assert_eq!((ended.watch_id, ended.canceled, ended.compact_revision, revision(&ended)), (1, true, 4, 0));
     assert_eq!(ended.cancel_reason, "");
-    // Its id is taken until the client gives it up; until then nobody is told of progress.
+    // The watch ID stays in use until the client cancels it. Until then, progress requests get no response.
     watcher.ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).await;
     let again = watcher.create(pb::WatchCreateRequest { watch_id: 1, ..prefix("a") }).await;
     assert_eq!(again.cancel_reason, "mvcc: duplicate watch ID provided on the WatchStream");
     watcher.ask(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 1 })).await;
     assert!(watcher.next().await.canceled);
-    // At the compaction itself everything is there, but for what was before it.
+    // A watch from the compaction revision gets all events, but not the previous value that was compacted.
     let request = pb::WatchCreateRequest { start_revision: 4, prev_kv: true, ..prefix("a") };
     assert_eq!(watcher.create(request).await.watch_id, 2);
     let events = watcher.next().await.events;
@@ -294,7 +294,7 @@ async fn progress_is_told_when_nothing_happens() {
     child.wait().unwrap();
 }
 
-/// More than a stream's room holds: who finds none at one tick is told at the next.
+/// There are more watchers than the stream's outbox can hold. A watcher skipped at one tick is notified at the next.
 #[tokio::test]
 async fn progress_is_told_to_each_of_very_many_watchers() {
     const WATCHERS: i64 = 1_500;
@@ -323,8 +323,9 @@ async fn progress_is_told_to_each_of_very_many_watchers() {
     child.wait().unwrap();
 }
 
-/// Where hundreds follow, news rests between two tellings; what is asked meanwhile waits for it, and what is asked then waits, too: a watcher from the past would have the report
-/// withheld.
+/// With hundreds of synced watchers, event delivery pauses between batches, and a progress request must wait for the
+/// next batch. Later requests on the stream must wait too, because a new unsynced watcher would suppress the progress
+/// response.
 #[tokio::test]
 async fn progress_that_is_asked_for_comes_behind_what_was_written() {
     let directory = tempfile::tempdir().unwrap();
@@ -357,7 +358,8 @@ async fn progress_that_is_asked_for_comes_behind_what_was_written() {
     drained.abort();
 }
 
-/// Go's client writes what is asked at once as very many small frames. What is not answered yet waits at the client, and costs nobody the connection.
+/// The Go client sends a burst of requests as many small frames. The backlog must wait at the client and must not cause
+/// the connection to be closed.
 #[tokio::test]
 async fn a_burst_of_small_requests_is_answered() {
     let directory = tempfile::tempdir().unwrap();
@@ -374,7 +376,7 @@ async fn a_burst_of_small_requests_is_answered() {
     driven.abort();
 }
 
-/// Asks for so many watchers on a stream of its own, a frame for each, before it reads the first answer.
+/// Sends `count` create requests on a new stream, one frame each, before reading the first response.
 async fn create_at_once(mut client: h2::client::SendRequest<Bytes>, path: String, count: usize) {
     let head = http::Request::post(path).header("content-type", "application/grpc").header("te", "trailers");
     let (response, mut requests) = client.send_request(head.body(()).unwrap(), false).unwrap();
@@ -419,7 +421,7 @@ async fn a_graceful_shutdown_ends_streams_with_a_status_that_makes_clients_resum
 #[tokio::test]
 async fn history_comes_in_smaller_responses_while_stalled_watchers_hold_the_share() {
     let directory = tempfile::tempdir().unwrap();
-    // Events get 16 MiB of it, and a chunk has 4 MiB.
+    // Watch events get 16 MiB of this budget, and a chunk is 4 MiB.
     let home = Home::new(directory.path()).with(&["--memory-budget=256MiB"]);
     let (_member, mut kv) = home.start().await;
     for _ in 0..40 {

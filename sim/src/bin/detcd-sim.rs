@@ -1,6 +1,6 @@
-//! The simulator's command.
+//! Entry point of the simulator's command line tool.
 
-/// Runs allocate and free all the time, each on a thread of its own.
+/// Simulation runs are allocation-heavy, and each has its own thread.
 #[cfg(madsim)]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

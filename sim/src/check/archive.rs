@@ -1,4 +1,4 @@
-//! A snapshot is etcd's database file of one moment of the history, and that moment is not before it was asked for.
+//! Snapshot oracle: a snapshot is an etcd database file that holds one point in the history, no older than its request.
 
 use std::path::PathBuf;
 
@@ -15,19 +15,18 @@ use super::{Promise, Violation};
 use crate::clients::snapshots::Taken;
 use crate::store::Tables;
 
-/// What a snapshot holds.
+/// The contents of a downloaded snapshot.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
-    /// The newest revision that was known to be there when it was asked for.
+    /// The highest revision known to exist when the snapshot was requested.
     known: i64,
-    /// Its rows.
     pub tables: Tables,
 }
 
-/// Reads the files.
+/// Parses the downloaded snapshot files.
 ///
 /// # Errors
-/// One that is none, or whose pieces or hash do not fit.
+/// A file is not a valid database, or its chunks or hash are inconsistent.
 pub fn read(taken: &[Taken]) -> Result<Vec<Snapshot>, Violation> {
     let read = |taken: &Taken| {
         let tables = now(tables(file(taken)?)).map_err(|fault| format!("it cannot be read: {fault}"))?;
@@ -36,10 +35,11 @@ pub fn read(taken: &[Taken]) -> Result<Vec<Snapshot>, Violation> {
     taken.iter().map(read).collect::<Result<_, _>>().map_err(wrong)
 }
 
-/// Checks the rows of keys in every snapshot against those of all revisions. The rest is the replay's to check, which goes past all of them.
+/// Checks each snapshot's `key` bucket against the uncompacted history. The replay oracle checks the other buckets as
+/// it passes each snapshot's applied index.
 ///
 /// # Errors
-/// One that is not what was promised.
+/// A snapshot is stale or does not match the history.
 pub fn check(snapshots: &[Snapshot], history: &Table) -> Result<(), Violation> {
     if snapshots.is_empty() {
         return Ok(());
@@ -49,14 +49,14 @@ pub fn check(snapshots: &[Snapshot], history: &Table) -> Result<(), Violation> {
     snapshots.iter().try_for_each(|snapshot| judge(&snapshot.tables, &laid, snapshot.known)).map_err(wrong)
 }
 
-/// A row of the history.
+/// A row of the history: revision key, value, and compaction metadata.
 type Laid<'a> = (&'a Bytes, &'a Bytes, &'a Place);
 
 fn wrong(what: String) -> Violation {
     Violation::new(Promise::Snapshot, what)
 }
 
-/// The file, once its pieces fit and the hash is theirs.
+/// Concatenates the chunks into the file, verifying `remaining_bytes` and the trailing hash.
 fn file(taken: &Taken) -> Result<Vec<u8>, String> {
     let Some((hash, pieces)) = taken.pieces.split_last() else { return Err("there is no piece".to_owned()) };
     let file: Vec<u8> = pieces.iter().map(|piece| piece.blob.as_ref()).collect::<Vec<&[u8]>>().concat();
@@ -102,11 +102,11 @@ fn judge(tables: &Tables, history: &[Laid<'_>], known: i64) -> Result<(), String
     if current < known {
         return Err(format!("it ends at {current}, and {known} was known when it was asked for"));
     }
-    // A compaction keeps something of its very revision.
+    // A compaction always keeps a row at its own revision.
     if current < compacted.max(finished) {
         return Err(format!("it ends at {current}, before its own compaction at {compacted}, swept to {finished}"));
     }
-    // Both lie by their revisions.
+    // Both tables are sorted by revision.
     let mut rows = rows.iter().peekable();
     for (key, value, place) in history.iter().take_while(|(key, _, _)| main(key) <= current) {
         if rows.next_if(|row| *row == (*key, *value)).is_some() {
@@ -116,7 +116,8 @@ fn judge(tables: &Tables, history: &[Laid<'_>], known: i64) -> Result<(), String
         } else if let Some((odd, _)) = rows.peek().filter(|(odd, _)| odd <= key) {
             return Err(format!("row {odd:?} was never written"));
         } else if place.is_left_by(compacted) {
-            // The sweep of the last compaction may be under way, and that of the one before it is over or may be, too.
+            // The latest compaction may still be sweeping, as may the one before it, so only rows that it keeps are
+            // required.
             return Err(format!("row {key:?} is missing; compacted at {compacted}, current {current}"));
         }
     }
@@ -134,7 +135,7 @@ mod tests {
 
     use super::*;
 
-    /// Revisions 2 to 6: `a`, `b`, `a` again, the end of `b`, `c`.
+    /// Revisions 2 to 6: put `a`, put `b`, put `a`, delete `b`, put `c`.
     fn history() -> Table {
         let row = |main, key: &'static [u8], is_deleted: bool| {
             let revision = Revision::new(main, 0);
@@ -147,7 +148,7 @@ mod tests {
             .into()
     }
 
-    /// A snapshot with these revisions, in which a compaction was decided and swept.
+    /// Checks a snapshot that holds `revisions` and has the given scheduled and finished compactions.
     fn judge_with(revisions: &[i64], (compacted, finished): (i64, i64), known: i64) -> Result<(), String> {
         let history = history();
         let main = |key: &Bytes| RevisionKey::parse(key).unwrap().0.main;
@@ -169,7 +170,7 @@ mod tests {
         for (revisions, compactions) in [
             (&[2, 3, 4, 5, 6][..], (-1, -1)),
             (&[2, 3], (-1, -1)),
-            // Swept, not yet, and half.
+            // Compactions that are finished, not yet started, and partly done.
             (&[4, 5, 6], (5, 5)),
             (&[4, 6], (6, 6)),
             (&[2, 3, 4, 5, 6], (5, -1)),

@@ -1,4 +1,4 @@
-//! Nothing grows beyond its bound, whoever is slow: the disk, or a client that does not read.
+//! Bounds oracle: queues and caches stay within their limits, even with a slow disk or a client that does not read.
 
 pub mod raft_log;
 
@@ -10,10 +10,10 @@ use super::{Promise, Violation};
 use crate::gauges::Fullest;
 use crate::options::{Options, PATIENCE_MILLIS};
 
-/// Checks the fullest that everything has been.
+/// Checks the high-water marks of a member's queues and caches.
 ///
 /// # Errors
-/// The first bound that was passed.
+/// The first limit that was exceeded.
 pub fn check(options: &Options, fullest: &Fullest, rows: &Rows) -> Result<(), Violation> {
     let limits = options.watch.limits;
     let (operations_max, bytes_max) = overlay_max(options, rows);
@@ -25,12 +25,14 @@ pub fn check(options: &Options, fullest: &Fullest, rows: &Rows) -> Result<(), Vi
     within("messages for one watch stream", fullest.outbox_messages, messages_max)?;
     within("rows of the history at once", fullest.rows_at_once as u64, limits.chunk.rows as u64)?;
     within("bytes of replies that nobody waits for", fullest.reply_bytes_left as u64, 0)?;
-    // While one of several is sent a store, others keep for it what it will need. (Only members that are alone are looked at.)
+    // In a cluster, members retain extra entries for a peer that is receiving a snapshot. (Only single-member runs
+    // measure this.)
     within("entries behind the applied one", fullest.entries_kept, entries_max(options))
 }
 
-/// Those that are kept, as many again that gather until they go, and what one batch of the engine adds. A start reads the log from its newest mark on, and the next one
-/// waits for a commit of the store, which may be slow.
+/// The limit is the retained entries, as many again that accumulate until the next trim, and one apply batch. In
+/// addition, a restart reads the WAL from its newest snapshot record, and the next record waits for a store commit,
+/// which may be slow.
 fn entries_max(options: &Options) -> u64 {
     let (kept, batch) = (options.member.catch_up_entries, u64::from(Limits::DEFAULT.apply_entries_max));
     kept + kept.clamp(1, limits::TRIM_ENTRIES_MOST) + batch + options.member.snapshot_entries + batch
@@ -43,8 +45,11 @@ fn within(what: &str, found: u64, max: u64) -> Result<(), Violation> {
     Err(Violation::new(Promise::Bounds, format!("{found} {what}, and no more than {max} may be there")))
 }
 
-/// Its bounds, and beyond each what one turn of apply may add: everybody has one request under way, a holder besides the end of its lease. Who has fallen behind others
-/// applies as much as a turn takes, and so does who serves clients that give a request up and send the next while a slow disk has them all.
+/// Returns the overlay's operation and byte limits, each plus what one apply batch may add.
+///
+/// Normally each client has one request in flight, and a lease holder also has its lease's expiry. A full batch is
+/// possible on a member that lags behind its peers, or if clients time out and send new requests while a slow disk
+/// holds the old ones.
 fn overlay_max(options: &Options, rows: &Rows) -> (u64, u64) {
     let has_one_each = options.cluster.places() == 1 && PATIENCE_MILLIS <= options.load.patience_millis;
     let requests = if has_one_each {
@@ -54,10 +59,11 @@ fn overlay_max(options: &Options, rows: &Rows) -> (u64, u64) {
     };
     let changes = rows.changes.values().map(Vec::len).max().unwrap_or(0) as u64;
     let bytes = rows.changes.values().map(|changes| changes.iter().map(bytes_of).sum()).max().unwrap_or(0);
-    // A change is a row, and may be an attachment to a lease; a command without changes has a few rows of other tables.
+    // A change writes a row and possibly a lease attachment. A command without changes writes a few rows to other
+    // buckets.
     let operations = requests * (2 * changes + 4);
     let overlay = options.member.overlay_max;
-    // What a sweep removes between two pauses waits there, too, and its mark.
+    // The overlay also holds one batch of compaction deletes and the finished-compaction marker.
     let swept = if options.compacts() { options.member.steps.sweep_rows + 1 } else { 0 };
     (overlay.operations as u64 + operations + swept, overlay.bytes as u64 + requests * bytes)
 }

@@ -1,7 +1,8 @@
-//! What a compaction does to those who ask for the past.
+//! Checks how compactions affect reads of past revisions.
 //!
-//! From its answer on, nobody is told anything from before it; until it was asked for, nobody is refused for it. And a hash of the keys counts what etcd's rules
-//! leave of the rows, whichever of them are still there.
+//! - Once a compaction is acknowledged, no read returns an older revision.
+//! - Before a compaction is requested, no read is rejected because of it.
+//! - `HashKV` covers the rows that etcd's rules keep, regardless of which rows are still physically present.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,30 +15,31 @@ use super::durability::revision_of;
 use super::rows::{Kept, Rows};
 use crate::record::{Answer, Ask, History, Operation, Outcome};
 
-/// What a compacted revision is answered with.
+/// The error for a request at a compacted revision.
 pub const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 
 /// Every compaction that may have happened.
 #[derive(Debug, Default)]
 pub struct Compactions {
-    /// When a client asked for it, when it was answered if it was, and its revision.
+    /// Client compactions: the invocation event, the completion event if acknowledged, and the revision.
     asked: Vec<(u64, Option<u64>, i64)>,
-    /// Those by age, if members compact by it.
+    /// Set if periodic auto-compaction is enabled.
     schedule: Option<Schedule>,
 }
 
-/// Compactions by age: nothing goes that is younger, and what is much older does not stay.
+/// Periodic auto-compaction: revisions within the retention period stay, and much older ones must be compacted.
 #[derive(Debug)]
 struct Schedule {
     retention: Duration,
-    /// The revisions of all compactions in the log.
+    /// The revisions of all compactions in the Raft log.
     logged: Vec<i64>,
-    /// From which moment on a revision can have been there: of some revisions, that of the latest put up to it.
+    /// For some revisions, the earliest time at which they can have existed: the latest send time of any put up to that
+    /// revision.
     since: BTreeMap<i64, Duration>,
 }
 
 impl Compactions {
-    /// Those of a history.
+    /// Collects the compactions that clients requested in `history`.
     #[must_use]
     pub fn of(history: &History) -> Self {
         let mut asked = Vec::new();
@@ -52,7 +54,8 @@ impl Compactions {
         Self { asked, schedule: None }
     }
 
-    /// The same where members compact by age, besides; `logged` are the revisions of all compactions that there were.
+    /// Adds periodic auto-compaction, unless `retention` is zero. `logged` holds the revisions of all compactions in
+    /// the Raft log.
     #[must_use]
     pub fn and_by_age(self, retention: Duration, logged: &[i64], history: &History) -> Self {
         if retention.is_zero() {
@@ -71,10 +74,11 @@ impl Compactions {
         Self { schedule: Some(Schedule { retention, logged: logged.to_vec(), since }), ..self }
     }
 
-    /// By age, what is old goes: at the end of a run whose calm is several times as long, what was there when it began.
+    /// Checks that periodic compaction made progress. If the quiet period lasted at least four retention periods, all
+    /// revisions from before it must be compacted.
     ///
     /// # Errors
-    /// It is still there.
+    /// An old revision was not compacted.
     pub fn check_end(&self, history: &History, healed: u64, calm: Duration) -> Result<(), String> {
         let Some(Schedule { retention, logged, .. }) = &self.schedule else { return Ok(()) };
         if calm < *retention * 4 {
@@ -92,24 +96,25 @@ impl Compactions {
         Err(format!("revision {old} is older than {calm:?}, and only {compacted} is compacted, after {retention:?}"))
     }
 
-    /// Holds one operation against them.
+    /// Checks one operation against the compactions.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// A description of the violation.
     pub fn check(&self, operation: &Operation, rows: &Rows) -> Result<(), String> {
         match &operation.outcome {
             Outcome::Answered(answer) => self.check_answer(operation, answer, rows),
             Outcome::Rejected(_, text) if text == COMPACTED => {
                 let (mut asked, mut is_compaction) = (Vec::new(), false);
                 match &operation.ask {
-                    // The newest state is never too old; but a stream of it may be overtaken.
+                    // The current revision is never compacted, but a compaction may overtake a stream that reads it.
                     Ask::Range(request) if request.revision <= 0 => {}
                     Ask::Range(request) | Ask::Stream(request) => asked.push(request.revision),
                     Ask::Txn(request) => requested(request, &mut asked),
                     Ask::HashKv(request) if request.revision == 0 => {}
                     Ask::HashKv(request) => asked.push(request.revision),
                     Ask::Compact(request) => {
-                        // One at the very revision refuses it, too; so does the very first state.
+                        // A compaction at the same revision also rejects it, as does the initial compacted revision of
+                        // -1.
                         asked.push(request.revision - 1);
                         is_compaction = request.revision < 0;
                     }
@@ -143,7 +148,7 @@ impl Compactions {
     fn check_hash(&self, response: &pb::HashKvResponse, rows: &Rows) -> Result<(), String> {
         let pb::HashKvResponse { hash, compact_revision, hash_revision, .. } = *response;
         let is_known = compact_revision == -1 || self.revisions().any(|revision| revision == compact_revision);
-        // One that a compaction took on its way counts what that compaction keeps.
+        // A hash computed during a compaction covers the rows that the compaction keeps.
         let expected = |kept| rows.hash(hash_revision, compact_revision, kept);
         if is_known && [Kept::Live, Kept::LiveAndDeleted].into_iter().any(|kept| expected(kept) == hash) {
             return Ok(());
@@ -151,19 +156,19 @@ impl Compactions {
         Err(format!("{response:?}, but the rows' hash is {}", expected(Kept::Live)))
     }
 
-    /// Whether a compaction beyond `revision` was answered before `time`.
+    /// Whether a compaction past `revision` was acknowledged before event `time`.
     fn is_past(&self, revision: i64, time: u64) -> bool {
         self.asked.iter().any(|(_, done, at)| revision < *at && done.is_some_and(|done| done < time))
     }
 
-    /// Whether a compaction beyond `revision` was asked for, or can have been due, before the operation ended.
+    /// Whether a compaction past `revision` was requested, or may have been due, before the operation completed.
     fn may_be_past(&self, revision: i64, operation: &Operation) -> bool {
         let ended = operation.sent + operation.took;
         self.asked.iter().any(|(invoked, _, at)| revision < *at && *invoked < operation.completed)
             || self.schedule.as_ref().is_some_and(|schedule| schedule.may_be_past(revision, ended))
     }
 
-    /// The revisions of all of them.
+    /// The revisions of all requested and logged compactions.
     fn revisions(&self) -> impl Iterator<Item = i64> {
         let logged = self.schedule.iter().flat_map(|schedule| &schedule.logged);
         self.asked.iter().map(|(_, _, revision)| revision).chain(logged).copied()
@@ -171,7 +176,7 @@ impl Compactions {
 }
 
 impl Schedule {
-    /// Whether one beyond `revision` can have been due at `time`.
+    /// Whether a compaction past `revision` may have been due at `time`.
     fn may_be_past(&self, revision: i64, time: Duration) -> bool {
         self.logged.iter().any(|at| {
             let since = self.since.range(..=at).next_back().map_or(Duration::ZERO, |(_, since)| *since);
@@ -180,7 +185,7 @@ impl Schedule {
     }
 }
 
-/// The revisions that a transaction asks for on any of its ways.
+/// Collects the revisions that a transaction reads in any of its branches.
 fn requested(request: &pb::TxnRequest, found: &mut Vec<i64>) {
     for op in request.success.iter().chain(&request.failure) {
         match &op.request {
@@ -191,7 +196,7 @@ fn requested(request: &pb::TxnRequest, found: &mut Vec<i64>) {
     }
 }
 
-/// The revisions that it read.
+/// Collects the revisions of the linearizable ranges that a transaction executed.
 fn executed(request: &pb::TxnRequest, response: &pb::TxnResponse, found: &mut Vec<i64>) {
     let ops = if response.succeeded { &request.success } else { &request.failure };
     for (op, reply) in ops.iter().zip(&response.responses) {

@@ -1,12 +1,24 @@
-//! Raft's five properties (Raft paper, figure 3), looked at whenever a member's engine has stepped, before anything of that leaves the member.
+//! Checks Raft's five safety properties (Raft paper, figure 3) after every Raft step, before its output leaves the
+//! member.
 //!
-//! Each entry that any log ever held has a digest of itself and of everything before it. So that two logs agree up to a place is one comparison: *log matching* says that a term and an
-//! index have one digest, *leader completeness* that a new leader's log has the digest of what was committed before its term, *state-machine safety* that a committed place has one.
-//! *Election safety* and *leader append-only* are what they say. The committed entries that gather here are what the oracles of the run's end replay.
+//! Every entry that any log has held gets a digest of itself and all preceding entries, so one comparison shows whether
+//! two logs agree up to an index.
 //!
-//! Behind them stand the rules that make them true, each looked at where it could be broken first: a vote and an acknowledgement are on the disk before they are said, and a member
-//! votes once per term, over all its lives; a leader is elected, and an entry of its term committed, by a majority of voters that have it on their disks, learners not among
-//! them; who belongs to the cluster is what the committed changes make of it ([`roster`]), and no log holds two that are not known to be committed.
+//! - Log matching: a term and index have one digest.
+//! - Leader completeness: a new leader's log has the digest of everything committed before its term.
+//! - State machine safety: a committed index has one digest.
+//! - Election safety and leader append-only are checked directly.
+//!
+//! The end-of-run oracles replay the committed entries collected here.
+//!
+//! The rules behind these properties are checked too, each at the first point where it could be broken:
+//!
+//! - A vote or an append is durable before it is acknowledged.
+//! - A member votes once per term, across restarts.
+//! - Electing a leader or committing an entry of its term takes a quorum of voters that have persisted the vote or
+//!   entry. Learners do not count.
+//! - The configuration is the result of the committed changes (see [`roster`]).
+//! - No log holds two configuration changes that are not known to be committed.
 
 mod committed;
 pub mod roster;
@@ -29,7 +41,7 @@ use crate::leases::{Span, now};
 use crate::record::Trace;
 use crate::timeline::TraceEvent;
 
-/// What was seen of all members. Clones share it.
+/// Records and checks the Raft state of all members. Clones share the same state.
 #[derive(Clone)]
 pub struct Ledger {
     inner: Arc<Mutex<Inner>>,
@@ -37,67 +49,69 @@ pub struct Ledger {
 
 struct Inner {
     members: BTreeMap<MemberId, Seen>,
-    /// Votes that were on the disk, by their voters and terms.
+    /// Persisted votes, by voter and term.
     votes: BTreeMap<(MemberId, Term), MemberId>,
     roster: Roster,
-    /// The digest and the entry of every position, recorded before the entry reached a WAL: members evict theirs.
+    /// The digest and entry at every position, recorded before the entry reached a WAL, because members evict entries
+    /// from memory.
     digests: BTreeMap<LogPosition, (u64, Entry)>,
     leaderships: Vec<Leadership>,
     committed: CommittedLog,
-    /// The digest of each of them.
+    /// The digest of each committed entry.
     committed_digests: Vec<u64>,
-    /// How far the log was committed in each term.
+    /// The highest commit index observed in each term.
     commits: BTreeMap<Term, Index>,
-    /// Who has accepted what a leader appends since everything is healed, and in which term. `None` until then.
+    /// The members and terms in which an append was accepted since faults were healed. `None` before that.
     in_step: Option<BTreeSet<(MemberId, Term)>>,
     progress: LogProgress,
     trace: Trace,
     violation: Option<Violation>,
 }
 
-/// One member, as it was last seen.
+/// A member's state at its last observation.
 #[derive(Default)]
 struct Seen {
     place: usize,
-    /// Whether that life is over. What was on the disk counts until the next one has read it.
+    /// Whether the process has exited. Its persisted state still counts until the next incarnation has loaded it.
     is_over: bool,
     base: LogPosition,
-    /// Term and digest of each place after the base.
+    /// The term and digest of each entry after the base.
     log: VecDeque<(Term, u64)>,
-    /// The membership changes among them.
+    /// The indexes of the configuration changes in `log`.
     changes: VecDeque<Index>,
     commit: Index,
-    /// The newest entry on its disk, and the newest term and vote.
+    /// The last persisted index. `ballot` holds the persisted term and vote.
     persisted: Index,
     ballot: (Term, Option<MemberId>),
     term: Term,
-    /// The term in which it leads.
+    /// The term in which the member is leader, if it is.
     leading: Option<Term>,
     configuration: Configuration,
-    /// The number that the roster has for it.
+    /// The position of `configuration` in the membership model's history.
     cluster: Option<usize>,
 }
 
-/// One member's time as a leader.
+/// One period in which a member was leader.
 #[derive(Clone, Copy, Debug)]
 struct Leadership {
     term: Term,
     member: MemberId,
     place: usize,
     from: Duration,
-    /// When it first committed an entry of its term: before that it cannot keep leases.
+    /// When the leader first committed an entry of its term. It cannot manage leases before that.
     commits: Option<Duration>,
     until: Option<Duration>,
 }
 
-/// The look at one member's engine in one of its lives.
+/// Observes the Raft state of one incarnation of a member.
 pub struct Eye {
     place: usize,
     ledger: Ledger,
     last: Mutex<Option<(Glance, Configuration)>>,
 }
 
-/// What must have changed of an engine, or its configuration, if anything has that is looked at. (A log changes with its last entry.)
+/// A cheap summary of the checked Raft state. If neither it nor the configuration changed, the checks are skipped. Any
+/// change to the log changes its last position.
 #[derive(Clone, Copy, Eq, PartialEq)]
 struct Glance {
     role: Discriminant<Role>,
@@ -127,7 +141,7 @@ impl Glance {
 }
 
 impl Eye {
-    /// The look at the member at `place`.
+    /// Creates an observer for the member in `place`.
     #[must_use]
     pub const fn new(place: usize, ledger: Ledger) -> Self {
         Self { place, ledger, last: Mutex::new(None) }
@@ -152,7 +166,6 @@ impl EngineObserver for Eye {
 }
 
 impl Ledger {
-    /// Nothing was seen yet.
     #[must_use]
     pub fn new(trace: Trace) -> Self {
         let inner = Inner {
@@ -172,20 +185,20 @@ impl Ledger {
         Self { inner: Arc::new(Mutex::new(inner)) }
     }
 
-    /// From now on nothing is lost, and nothing overtaken.
+    /// Records that faults are healed: from now on, no message is lost or reordered.
     pub fn heal(&self) {
         self.lock().in_step.get_or_insert_default();
     }
 
-    /// The first broken property.
+    /// Reports the first violation, if any.
     ///
     /// # Errors
-    /// There is one.
+    /// A property was violated.
     pub fn check(&self) -> Result<(), Violation> {
         self.lock().violation.clone().map_or(Ok(()), Err)
     }
 
-    /// The life of the member at `place` is over, if there is one.
+    /// Records that the member in `place`, if any, has stopped.
     pub fn end(&self, place: usize) {
         let mut inner = self.lock();
         let here = inner.members.iter_mut().filter(|(_, seen)| seen.place == place && !seen.is_over);
@@ -193,31 +206,32 @@ impl Ledger {
         ended.into_iter().for_each(|id| inner.resign(id));
     }
 
-    /// Whether the member at `place` takes itself for the leader.
+    /// Whether the member in `place` considers itself the leader.
     #[must_use]
     pub fn leads(&self, place: usize) -> bool {
         self.lock().members.values().any(|seen| seen.place == place && seen.leading.is_some())
     }
 
-    /// Whether this member was removed, as far as anybody knows.
+    /// Whether a committed change has removed this member.
     #[must_use]
     pub fn has_removed(&self, id: MemberId) -> bool {
         self.lock().roster.has_removed(id)
     }
 
-    /// Where the member of this id was seen.
+    /// The slot in which this member was observed.
     #[must_use]
     pub fn place_of(&self, id: MemberId) -> Option<usize> {
         self.lock().members.get(&id).map(|seen| seen.place)
     }
 
-    /// How many members there ever were.
+    /// The number of members ever observed.
     #[must_use]
     pub fn members(&self) -> usize {
         self.lock().members.len()
     }
 
-    /// A member says this to another one: a vote and an acknowledgement are promises about its disk. Answers whether all properties still hold.
+    /// Checks an outgoing message: a vote or an acknowledgement must match the sender's persisted state. Returns
+    /// whether all properties still hold.
     pub fn on_said(&self, from: MemberId, to: MemberId, message: &Message) -> bool {
         let mut inner = self.lock();
         if let Some(broken) = inner.hear(from, to, message) {
@@ -226,13 +240,13 @@ impl Ledger {
         inner.violation.is_none()
     }
 
-    /// The leader of the newest term that has one.
+    /// The slot of the leader of the highest term that had one.
     #[must_use]
     pub fn leader(&self) -> Option<usize> {
         self.lock().leaderships.iter().max_by_key(|each| each.term).map(|each| each.place)
     }
 
-    /// When there was a leader that could commit, and that nobody had replaced yet, as far as it knew.
+    /// The periods in which a leader could commit. Each ends when that leader steps down or the next one is elected.
     #[must_use]
     pub fn reigns(&self) -> Vec<Span> {
         let mut all = self.lock().leaderships.clone();
@@ -243,13 +257,13 @@ impl Ledger {
         reigns.filter(|(from, to)| from < to).collect()
     }
 
-    /// Everything that is committed, from the first entry on.
+    /// All committed entries, starting at index 1.
     #[must_use]
     pub fn committed(&self) -> Vec<Entry> {
         self.lock().committed.entries.clone()
     }
 
-    /// How far the log was, and each member in it, at every moment.
+    /// The commit index and each member's applied index over time.
     #[must_use]
     pub fn progress(&self) -> LogProgress {
         self.lock().progress.clone()
@@ -274,26 +288,27 @@ impl Inner {
         });
     }
 
-    /// Whether a member has the whole log of another one on its disk.
+    /// Whether `member` has persisted the entire log of `other`.
     fn has_all_of(&self, member: MemberId, other: &Seen) -> bool {
         let (last, whole) = (other.last(), other.log.back().map(|(_, digest)| *digest));
         let digest = whole.or_else(|| self.digests.get(&other.base).map(|(digest, _)| *digest)).unwrap_or_default();
         self.members.get(&member).is_some_and(|seen| seen.holds(last, digest))
     }
 
-    /// What is wrong with it that a member says this.
+    /// Returns the violation that sending this message constitutes, if any.
     fn hear(&mut self, from: MemberId, to: MemberId, message: &Message) -> Option<String> {
         let seen = self.members.get(&from)?;
         let broken = match message {
             Message::VoteGranted { term } if seen.ballot.0 < *term => {
                 format!("says that it votes for {to} in term {term}, which is not on its disk")
             }
-            // Several votes may reach the disk at once, of which only the last was seen there.
+            // Several votes may be persisted in one write, and only the last of them was observed.
             Message::VoteGranted { term } => match *self.votes.entry((from, *term)).or_insert(to) {
                 vote if vote == to => return None,
                 vote => format!("says that it votes for {to} in term {term}, and has voted for {vote}"),
             },
-            // What was written in an older term may have been overwritten since: nobody counts it any more.
+            // Entries acknowledged in an older term may have been overwritten since. Such an acknowledgement no longer
+            // counts.
             Message::AppendAccepted { term, index } if *term == seen.term && seen.persisted < *index => {
                 format!("says that it has {index}, and only {} is on its disk", seen.persisted)
             }
@@ -303,13 +318,14 @@ impl Inner {
                 }
                 return None;
             }
-            // Whoever is in step stays so while messages arrive in order (etcd 3.7.3, where those of a step left in reverse).
+            // A follower that is in sync stays in sync while messages arrive in order. (In etcd 3.7.3, the messages of
+            // one step were sent in reverse.)
             Message::AppendRejected { term, index, .. }
                 if self.in_step.as_ref().is_some_and(|in_step| in_step.contains(&(from, *term))) =>
             {
                 format!("has no {index}, and nothing was lost since it was in step with its leader")
             }
-            // One that leads no more may have been in a hurry.
+            // A leader that has stepped down may send this without waiting for the transferee to catch up.
             Message::TimeoutNow { term } if seen.leading == Some(*term) && !self.has_all_of(to, seen) => {
                 format!("makes room for {to}, which does not have its whole log on its disk")
             }
@@ -325,7 +341,8 @@ impl Inner {
         self.violation.get_or_insert_with(|| Violation::new(Promise::Consensus, what).at(now()));
     }
 
-    /// Looks at everything of a member; `is_known` says that its configuration is what it was at the last look.
+    /// Checks and records a member's full state. `is_known` is true if its configuration is unchanged since the last
+    /// observation.
     fn take(&mut self, place: usize, raft: &Raft, mut is_known: bool) -> Result<(), String> {
         let (id, term, commit) = (raft.id(), raft.term(), raft.commit());
         let seen = self.members.entry(id).or_default();
@@ -370,7 +387,7 @@ impl Inner {
         self.check_changes(raft, is_known)
     }
 
-    /// A vote that is on the disk stays what it is.
+    /// Checks that a persisted vote never changes within its term.
     fn take_ballot(&mut self, raft: &Raft) -> Result<(), String> {
         let ballot = raft.ballot();
         let Some(vote) = ballot.vote else { return Ok(()) };
@@ -380,7 +397,8 @@ impl Inner {
         }
     }
 
-    /// A leader commits entries of its own term, once a majority has them (Raft paper, section 5.4.2). Which one counts may have changed in this very turn.
+    /// Checks that a leader only commits an entry of its own term that a quorum has persisted (Raft paper, section
+    /// 5.4.2). The configuration may have changed in this step, so either one may provide the quorum.
     fn check_commit(&self, raft: &Raft) -> Result<(), String> {
         let (commit, seen) = (raft.commit(), &self.members[&raft.id()]);
         let Some((term, digest)) = seen.at(commit) else { return Ok(()) };
@@ -395,13 +413,15 @@ impl Inner {
         Err(format!("commits {commit}, which is on the disks of {who:?} alone, as a leader {}", raft.configuration()))
     }
 
-    /// Who belongs to the cluster is what was committed; at most one change is not known to be; and nobody campaigns without one that is.
+    /// Checks that the configuration results from committed changes, that at most one change is uncommitted, and that
+    /// the member does not campaign with a committed change unapplied.
     fn check_changes(&mut self, raft: &Raft, is_known: bool) -> Result<(), String> {
         let (commit, applied) = (raft.commit(), raft.applied().max(raft.log().base().index));
         let configuration = raft.configuration();
         let seen = self.members.get_mut(&raft.id()).expect("it was just made");
         if !is_known && seen.configuration != *configuration {
-            // A sole voter that takes a second one can commit nothing until that runs and has the log: as after an election.
+            // A sole voter that adds a second voter cannot commit until the new one runs and has caught up. Treat this
+            // like a new election.
             let has_grown = seen.configuration.is_sole_voter(raft.id()) && 1 < configuration.voters.len();
             if let Some(reign) = self.leaderships.last_mut().filter(|each| has_grown && Some(each.term) == seen.leading)
             {
@@ -427,11 +447,12 @@ impl Inner {
         }
     }
 
-    /// Takes over what changed of a log. Says which place was the last that stayed, and which had been the last, if something went.
+    /// Updates the recorded copy of a member's log. If the log got shorter, returns its new and its previous last
+    /// index.
     fn follow_log(&mut self, raft: &Raft) -> Result<Option<(Index, Index)>, String> {
         let (log, last) = (raft.log(), raft.last());
         let seen = self.members.get_mut(&raft.id()).expect("it was just made");
-        // A snapshot takes the place of a log that is too short, or has another entry at its mark.
+        // A snapshot replaces a log that is too short or has a different entry at the snapshot's position.
         let base = log.base();
         if seen.is_new() || seen.base.index < base.index && seen.term_at(base.index) != Some(base.term) {
             let committed = base.index.0.checked_sub(1).and_then(|at| self.committed_digests.get(at as usize));
@@ -469,8 +490,9 @@ impl Inner {
         while agreed < last.index {
             agreed = agreed.next();
             let evicted = || Some(&self.digests.get(&LogPosition::new(agreed, log.term_at(agreed)?))?.1);
-            // A deposed leader can write entries and overwrite them between two looks. If a crash takes the
-            // overwrite, they return evicted. Their payload is unknown, so the replay fails if one is ever committed.
+            // A deposed leader can append entries and overwrite them between two observations. If a crash loses the
+            // overwrite, the entries come back, already evicted from memory. Their payload is unknown, so the replay
+            // fails if one is ever committed.
             let unseen = || {
                 let term = log.term_at(agreed)?;
                 let has_led = self.leaderships.iter().any(|each| each.term == term && each.member == raft.id());
@@ -549,7 +571,7 @@ impl Inner {
     }
 }
 
-/// Whether this is so of more than half of the voters.
+/// Whether the predicate holds for a quorum of the voters.
 fn is_majority(configuration: &Configuration, is_so: impl Fn(&MemberId) -> bool) -> bool {
     configuration.voters.len() < 2 * configuration.voters.iter().filter(|voter| is_so(voter)).count()
 }
@@ -576,13 +598,13 @@ impl Seen {
         self.at(index).map(|(_, digest)| digest)
     }
 
-    /// Whether this place, with all before it, is on its disk.
+    /// Whether the member has persisted the log up to `index` with this digest.
     fn holds(&self, index: Index, digest: u64) -> bool {
         index <= self.persisted && (index <= self.base.index || self.digest_at(index) == Some(digest))
     }
 }
 
-/// The digest of an entry and of everything before it.
+/// Chains an entry onto the digest of all preceding entries.
 fn mix(before: u64, entry: &Entry) -> u64 {
     const PRIME: u64 = 0x0100_0000_01b3;
     let kind = match entry.kind {

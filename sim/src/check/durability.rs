@@ -1,7 +1,7 @@
-//! An acknowledged write survives, and a revision has one meaning.
+//! Durability oracle: acknowledged writes survive, and a revision never changes its meaning.
 //!
-//! Everything that any client was ever shown – what it was told it wrote, what it read, before and after any number of crashes – is in the history that the store
-//! ends with: the same value, at the same revision.
+//! Everything that a client wrote or read, before or after any number of crashes, must be in the store's final history
+//! with the same value at the same revision.
 
 use bytes::Bytes;
 use detcd_proto::etcdserverpb as pb;
@@ -16,7 +16,7 @@ use crate::record::{Answer, Ask, History, Operation, Outcome};
 /// Checks all operations.
 ///
 /// # Errors
-/// The first one that was shown what is not there.
+/// The first operation that observed data missing from the final history.
 pub fn check(history: &History, rows: &Rows) -> Result<(), Violation> {
     history.operations.iter().try_for_each(|operation| check_one(operation, rows))
 }
@@ -64,7 +64,7 @@ fn is_delete(change: &&Change) -> bool {
     matches!(change, Change::Delete(_))
 }
 
-/// The revision that an answer tells.
+/// The revision that a response reports.
 #[must_use]
 pub fn revision_of(answer: &Answer) -> i64 {
     if let Answer::HashKv(response) = answer {
@@ -73,7 +73,7 @@ pub fn revision_of(answer: &Answer) -> i64 {
     answer.header().map_or(0, |header| header.revision)
 }
 
-/// A key and value in an answer.
+/// A key-value pair that a response returned.
 struct Shown<'a> {
     kv: &'a KeyValue,
     with_value: bool,
@@ -119,16 +119,16 @@ fn collect_txn<'a>(request: &pb::TxnRequest, response: &'a pb::TxnResponse, show
     }
 }
 
-/// What the values of an operation's writes are.
+/// Whether an operation writes only its own unique values (tokens).
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Tokens {
-    /// All of them are its own.
+    /// Every written value is unique to the operation.
     Only,
-    /// Some repeat the value that is there.
+    /// Some puts keep the existing value (`ignore_value`).
     AndCopies,
 }
 
-/// Collects the values that an operation would write, each of them nobody else's.
+/// Collects the values that an operation would write. Each value is unique to that operation.
 pub fn tokens(ask: &Ask, found: &mut Vec<Bytes>) -> Tokens {
     match ask {
         Ask::Put(request) => token(request, found),

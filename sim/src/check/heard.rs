@@ -1,4 +1,4 @@
-//! What clients heard about keys, against what the log holds: the oracles that every kind of run begins with.
+//! Runs the oracles common to all kinds of run, which check the clients' KV history against the replayed log.
 
 use std::sync::MutexGuard;
 use std::time::Duration;
@@ -10,11 +10,11 @@ use super::{Violation, durability, linear, progress};
 use crate::options::Options;
 use crate::record::{History, Recorder};
 
-/// Judges the history of a cluster of so many members; hands out the history, and the rows that it was held against. `healed` is the
-/// time at which troubles ended.
+/// Checks the KV history of a cluster with `members` members. Returns the history and the rows it was checked against.
+/// `healed` is the event at which fault injection ended.
 ///
 /// # Errors
-/// The first broken promise.
+/// The first violation.
 pub fn check<'a>(
     options: &Options,
     recorder: &'a Recorder,

@@ -1,4 +1,4 @@
-//! All promises of a run: those of each member, and of several together.
+//! Runs all end-of-run oracles, both per member and across the cluster.
 
 use std::time::Duration;
 
@@ -13,10 +13,11 @@ use crate::leases::LeaseHistory;
 use crate::machine::Machine;
 use crate::world::World;
 
-/// All oracles, over what a run left. The members are level: each store stands at the same place of the log, or a little behind.
+/// Runs all oracles on the final state of a run. The members have converged: each store is at the same log index or
+/// slightly behind.
 ///
 /// # Errors
-/// The first broken promise.
+/// The first violation.
 pub(crate) fn judge(
     context: &ClientContext,
     worlds: &[World],
@@ -60,7 +61,8 @@ pub(crate) fn judge(
     progress::check(&history, quiet)?;
     latency::watchers(options, watches, &history, quiet)?;
     if options.users().is_some() && quiet.laggard.is_some() {
-        // Who is refused because rights have changed asks the next member, and has then waited for the slow one, too.
+        // A client that is rejected after a permission change retries on the next member, so its latency may include
+        // the slow member's.
         return Ok(());
     }
     latency::check(&history, quiet)?;

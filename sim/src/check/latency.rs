@@ -1,8 +1,10 @@
-//! No cliffs: while nothing fails, every request is answered within a budget of virtual time, whatever else goes on.
+//! Latency oracle: without faults, every request completes within a budget of virtual time, regardless of background
+//! work.
 //!
-//! In virtual time computing costs nothing. What shows is waiting: for a lock that is held over a sync, in a queue that nobody takes from, for a rest that
-//! is made for nobody, for a round of messages too many. Compactions, copies, defragmentations, watchers that lag, members that catch up and a follower whose
-//! disk is slow may not add to it. (Who asks that follower itself waits for its disk.)
+//! Computation takes no virtual time, so only waiting shows up: a lock held across an fsync, a queue that is not
+//! drained, a needless pause, or an extra round trip. Compactions, snapshots, defragmentation, unsynced watchers,
+//! members that are catching up and a follower with a slow disk must not add latency. (Requests sent to that follower
+//! do wait for its disk.)
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,21 +17,24 @@ use crate::leases::{LeaseHistory, LeaseOperation, Saw, Span};
 use crate::options::Options;
 use crate::record::{Ask, History, Outcome, Watched, Watches};
 
-/// A request's time at the most. In 240 runs of all kinds the slowest took 28 ms: a few syncs of up to a millisecond, a few messages of as much, a batch under way.
+/// The maximum latency of a request. In 240 runs of all kinds, the slowest took 28 ms: a few fsyncs and messages of up
+/// to 1 ms each, plus a batch in progress.
 const BUDGET: Duration = Duration::from_millis(60);
-/// A watcher that is told this soon after others is one that keeps up. In 86 runs of all kinds none of those was ever told more than 17 ms later.
+/// A watcher that receives a revision within this delay of other clients counts as synced. In 86 runs of all kinds, no
+/// such watcher later lagged by more than 17 ms.
 const KEEPS_UP: Duration = Duration::from_millis(5);
-/// Over a network the messages of a stream come one by one: madsim sends the next one when the last has arrived. A revision in sixty pieces takes sixty of these.
+/// The network delay per stream message. madsim sends a message only after the previous one has arrived, so a revision
+/// in 60 fragments takes 60 hops.
 const HOP: Duration = Duration::from_millis(1);
 
-/// Checks the operations that were sent since everything is healed.
+/// Checks the operations sent during the quiet period.
 ///
 /// # Errors
-/// One that took longer.
+/// An operation exceeded the budget.
 pub fn check(history: &History, calm: &QuietPeriod) -> Result<(), Violation> {
     for operation in calm.operations(history) {
         let is_answered = matches!(operation.outcome, Outcome::Answered(_) | Outcome::Rejected(..));
-        // Who asks for it waits until the last row is swept.
+        // A physical compaction waits until the last row is removed.
         let is_long = matches!(&operation.ask, Ask::Compact(request) if request.physical);
         if is_answered && !is_long && BUDGET < operation.took {
             let what = format!("operation {} took {:?}, and nothing failed", operation.invoked, operation.took);
@@ -39,15 +44,17 @@ pub fn check(history: &History, calm: &QuietPeriod) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Checks that who watches and keeps up goes on keeping up once everything is healed: whatever else lags, a change is told soon after somebody else heard of its revision.
-/// Clients that read slowly fall behind by themselves, and watchers wait for what is told of the past on the stream that they share.
+/// Checks that synced watchers stay synced during the quiet period: each receives an event soon after another client
+/// saw its revision.
+///
+/// Slow readers are exempt, as are watchers that share a stream with one that is catching up.
 ///
 /// # Errors
-/// A change that came later.
+/// An event arrived too late.
 pub fn watchers(options: &Options, watches: &Watches, history: &History, calm: &QuietPeriod) -> Result<(), Violation> {
     let known = first_heard_of(history, calm.healed);
     let record = watches.record();
-    // What ended before anything was heard of that counts is over.
+    // Catch-up periods that ended before the first relevant response do not matter.
     let first = known.values().min().copied().unwrap_or_default();
     let catching_up = |watched: &Watched| catching_up(watched).filter(|(_, to)| first <= *to);
     let busy: Vec<(u64, Span)> =
@@ -61,7 +68,7 @@ pub fn watchers(options: &Options, watches: &Watches, history: &History, calm: &
             let first = response.events.first().and_then(|event| event.kv.as_ref());
             let revision = first.map_or(0, |kv| kv.mod_revision);
             let Some(late) = known.get(&revision).map(|known| time.saturating_sub(*known)) else { continue };
-            // One that catches up fills the stream that they share.
+            // A watcher that is catching up saturates the shared stream.
             if busy.iter().any(|(client, (from, to))| *client == watched.client && *from <= *time && *time <= *to) {
                 keeps_up = false;
                 continue;
@@ -78,7 +85,7 @@ pub fn watchers(options: &Options, watches: &Watches, history: &History, calm: &
     Ok(())
 }
 
-/// When each client was told something by any of its watchers.
+/// The arrival times of all watch responses, by client.
 fn when_told<'a>(watches: impl Iterator<Item = &'a Watched>) -> BTreeMap<u64, Vec<Duration>> {
     let mut told: BTreeMap<u64, Vec<Duration>> = BTreeMap::new();
     for watched in watches {
@@ -87,7 +94,7 @@ fn when_told<'a>(watches: impl Iterator<Item = &'a Watched>) -> BTreeMap<u64, Ve
     told
 }
 
-/// The time in which a watcher was told of the past, and a little more, if it began there.
+/// If the watcher started at a past revision, returns the period in which it caught up, plus one latency budget.
 fn catching_up(watched: &Watched) -> Option<Span> {
     if watched.request.start_revision == 0 || watched.created < watched.request.start_revision {
         return None;
@@ -102,7 +109,7 @@ fn catching_up(watched: &Watched) -> Option<Span> {
     Some((watched.begun, until + BUDGET))
 }
 
-/// When clients first heard of each revision, if they asked from `healed` on.
+/// The time at which each revision was first returned to a client, for operations invoked at event `healed` or later.
 fn first_heard_of(history: &History, healed: u64) -> BTreeMap<i64, Duration> {
     let mut known: BTreeMap<i64, Duration> = BTreeMap::new();
     for operation in history.operations.iter().filter(|operation| operation.invoked >= healed) {
@@ -115,10 +122,10 @@ fn first_heard_of(history: &History, healed: u64) -> BTreeMap<i64, Duration> {
     known
 }
 
-/// Checks what holders of leases were answered that they asked for from `since` on, by virtual time: when everything was healed.
+/// Checks the lease operations sent at or after `since`, the virtual time at which faults were healed.
 ///
 /// # Errors
-/// An answer that took longer than any may.
+/// An operation exceeded the budget.
 pub fn holders(leases: &LeaseHistory, since: Duration, calm: &QuietPeriod) -> Result<(), Violation> {
     let asked = leases.operations.iter().filter(|operation| since <= operation.sent && operation.saw != Saw::Unknown);
     for LeaseOperation { id, did, sent, ended, .. } in asked.filter(|operation| !calm.is_laggard(operation.place)) {

@@ -1,8 +1,12 @@
-//! A lease lives as long as it was promised, and not much longer.
+//! Lease oracle: a lease lasts for its TTL and not much longer.
 //!
-//! Judged by what clients saw and when they asked, by virtual time: never gone before the last answered renewal's time to live is over; never turned away if
-//! the renewal was sent in time and reached whoever leads; never there long after, whatever crashed, paused or had no room in between. Keys that name a lease at the end name one
-//! that exists. Whoever looks at one is told the time that it was granted for, and the keys that hang on it.
+//! The checks use the virtual times of client requests and their responses:
+//!
+//! - A lease never expires before the TTL of its last acknowledged renewal has elapsed.
+//! - A renewal that was sent in time and reached the leader is never rejected.
+//! - A lease does not outlive its TTL by much, despite crashes, pauses and full disks.
+//! - At the end, every key's lease exists.
+//! - `LeaseTimeToLive` returns the granted TTL and the attached keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -20,21 +24,21 @@ use crate::store::Tables;
 use crate::world::{CHECKPOINT_MILLIS, LEASE_TTL_MIN};
 use detcd_io::store::buckets::Bucket;
 
-/// What a new leader adds.
+/// The time that a new leader adds to every lease.
 const EXTENSION: Duration = Duration::from_millis(1_000);
-/// A renewal that is sent so long before the end is in time.
+/// A renewal sent at least this long before expiry must succeed.
 const IN_TIME: Duration = Duration::from_millis(500);
-/// How long an operation of unknown fate may still take effect.
+/// How long an operation with an unknown outcome may still take effect.
 const LINGER: Duration = Duration::from_secs(8);
-/// A tick, a revocation's way through the log, the time until a member leads and has proved it.
+/// Covers one tick, committing the revocation, and the time for a member to become leader and confirm it.
 const SLACK: Duration = Duration::from_millis(1_500);
-/// A revocation that failed waits so long.
+/// The delay before a failed revocation is retried.
 const RETRY: Duration = Duration::from_millis(3_500);
 
-/// Checks what was seen of every lease, and what is left at `end`.
+/// Checks all observations of every lease, and the leases that remain at time `end`.
 ///
 /// # Errors
-/// The first lease whose life was too short or too long.
+/// The first lease that expired too early or too late.
 pub fn check(history: &LeaseHistory, tables: &Tables, rows: &Rows, end: Duration) -> Result<(), Violation> {
     let left = left(tables)?;
     let mut leases: BTreeMap<i64, Vec<&LeaseOperation>> = BTreeMap::new();
@@ -69,7 +73,8 @@ pub fn check(history: &LeaseHistory, tables: &Tables, rows: &Rows, end: Duration
     Ok(())
 }
 
-/// The keys of a look are those that hung on the lease at one of the revisions that it can have been at.
+/// Checks that a `LeaseTimeToLive` response lists the keys attached at one of the revisions at which it may have been
+/// served.
 fn attached(look: &Look, rows: &Rows) -> Result<(), String> {
     let (from, upto) = look.revisions;
     if upto < from {
@@ -95,7 +100,8 @@ fn attached(look: &Look, rows: &Rows) -> Result<(), String> {
     }
 }
 
-/// Among several members who answers may be behind, or ahead of whom the revision is of.
+/// The weaker check for a cluster, where the responding member may be behind or ahead of the one that supplied the
+/// revision.
 fn attached_ever(look: &Look, rows: &Rows) -> Result<(), String> {
     let hung = |key: &Bytes| {
         let mut changes = rows.changes.values().flatten();
@@ -111,14 +117,14 @@ fn wrong(id: i64, what: &str) -> Violation {
     Violation::new(Promise::Lease, format!("lease {id} {what}"))
 }
 
-/// The leases of the store's table.
+/// The IDs in the store's lease bucket.
 fn left(tables: &Tables) -> Result<BTreeSet<i64>, Violation> {
     let table = tables.get(&Bucket::Lease).cloned().unwrap_or_default();
     let read = |value: Bytes| leasepb::Lease::decode(value).map(|lease| lease.id);
     table.into_values().map(read).collect::<Result<_, _>>().map_err(|error| wrong(0, &error.to_string()))
 }
 
-/// One lease that was granted for certain.
+/// The operations on one lease whose grant was acknowledged.
 struct Life<'a> {
     ttl: Duration,
     operations: &'a [&'a LeaseOperation],
@@ -133,7 +139,7 @@ impl<'a> Life<'a> {
         Some(Self { ttl: Duration::from_secs(ttl.cast_unsigned()), operations })
     }
 
-    /// Answers that promised it a whole time to live.
+    /// The acknowledged grants and renewals. Each guarantees a full TTL.
     fn promises(&self) -> impl Iterator<Item = &'a LeaseOperation> + '_ {
         self.operations.iter().copied().filter(|operation| {
             matches!((operation.did, operation.saw), (Did::Grant(_), Saw::Done) | (Did::Renew, Saw::Alive(_)))
@@ -189,14 +195,15 @@ impl<'a> Life<'a> {
         Ok(())
     }
 
-    /// How much longer it may live for what happened between two moments.
+    /// The extra lifetime that faults and leader changes in the given interval allow.
     fn allowance(&self, history: &LeaseHistory, from: Duration, upto: Duration) -> Duration {
         let mut more = Duration::ZERO;
         let interval = Duration::from_millis(CHECKPOINT_MILLIS) + SLACK;
         let mut served = Duration::ZERO;
         let mut before: Option<Span> = None;
         for life in &history.lives {
-            // The time without a member, and what a new leader does not know of the life before.
+            // Add the downtime, and the elapsed time that the new leader does not know about because it was not
+            // checkpointed.
             if let Some((_, down)) = before
                 && from < life.0
                 && down < upto
@@ -218,7 +225,8 @@ impl<'a> Life<'a> {
     }
 }
 
-/// Whether anything was wrong in this time, or not one leader led all of it: among several members a renewal may then wait at one that leads nobody.
+/// Whether the interval had a fault or was not covered by a single leader. In a cluster, a renewal may then be stuck at
+/// a deposed leader.
 fn is_disturbed(history: &LeaseHistory, (from, upto): Span) -> bool {
     history.troubles.iter().any(|trouble| overlap(*trouble, (from, upto)) > Duration::ZERO)
         || !history.lives.iter().any(|life| life.0 < from && upto < life.1)
@@ -304,7 +312,7 @@ mod tests {
         assert!(judge(story, vec![], vec![]).is_err());
     }
 
-    /// `a` hangs on lease 1 from 2 on, `b` from 3 on; at 4 `a` is written without it.
+    /// `a` is attached to lease 1 at revision 2 and `b` at 3. At 4, `a` is overwritten without a lease.
     fn hung() -> Rows {
         let mut table = super::super::rows::Table::new();
         for (main, key, version, lease) in [(2, "a", 1, 1), (3, "b", 1, 1), (4, "a", 2, 0)] {
@@ -342,7 +350,7 @@ mod tests {
         assert!(look(5, &["a", "b", "c"], (3, 3)), "c never was");
         assert!(look(5, &["a", "b"], (4, 4)), "a does not any more");
         assert!(look(5, &["a", "b"], (4, 3)), "4 was known");
-        // At one of these revisions each of them is right.
+        // Each key set is correct at one revision in this range.
         for keys in [&["a"][..], &["a", "b"], &["b"]] {
             assert!(!look(5, keys, (2, 4)));
         }

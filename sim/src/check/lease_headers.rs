@@ -1,4 +1,4 @@
-//! The header of a lease grant or revoke has the revision at which its Raft log entry was applied.
+//! Checks that a lease grant or revoke response reports the revision at which its Raft log entry was applied.
 
 use std::collections::BTreeMap;
 

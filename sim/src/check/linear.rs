@@ -1,8 +1,14 @@
-//! Strict serializability: there is one order of all operations, the revisions tell it, and real time agrees with it.
+//! Checks strict serializability: all operations have one total order, given by their revisions and consistent with
+//! real time.
 //!
-//! The store ends with the whole history, so the order need not be searched for: an answered write stands at the revision that it was told, a read behind it.
-//! Then every answer must be, field by field, what the slow model says at that place; every revision must be exactly one operation's; and an
-//! operation that began after another had ended stands behind it. Operations of unknown fate may have happened, once, at any later time.
+//! The final store holds the whole history, so no search is needed. An acknowledged write is ordered at the revision it
+//! returned, and a read right after that write. The checks are:
+//!
+//! - Every response equals, field by field, the reference model's response at that point.
+//! - Every revision belongs to exactly one operation.
+//! - An operation invoked after another completed is ordered after it.
+//!
+//! An operation with an unknown outcome may take effect at most once, at any time after its invocation.
 
 use std::collections::BTreeMap;
 
@@ -19,13 +25,13 @@ use super::rows::{Change, Rows};
 use super::{Promise, Violation, locks};
 use crate::record::{Answer, Ask, History, Operation, Outcome};
 
-/// Checks a history against the rows that the store ended with, and the compactions that there were.
+/// Checks a history against the store's final rows and the compactions of the run.
 ///
 /// # Errors
-/// The first operation or revision that has no place in the order.
+/// The first operation or revision that does not fit the order.
 pub fn check(history: &History, rows: &Rows, compactions: &Compactions, members: usize) -> Result<(), Violation> {
     let floors = floors(history);
-    // Who does not ask the leader may be told of the past, where there is one that others have left behind.
+    // In a cluster, a read that bypasses the leader may return stale data.
     let may_lag = |ask: &Ask| members > 1 && (is_serializable(ask) || matches!(ask, Ask::HashKv(_)));
     let mut owners: BTreeMap<i64, &Operation> = BTreeMap::new();
     for (operation, floor) in history.operations.iter().zip(&floors) {
@@ -36,7 +42,7 @@ pub fn check(history: &History, rows: &Rows, compactions: &Compactions, members:
                 check_answer(operation, answer, floor, rows, &mut owners)?;
             }
             Outcome::Rejected(_, text) if text == COMPACTED => {}
-            // Which leases there are is for another oracle to say.
+            // The lease oracle checks which leases exist.
             Outcome::Rejected(_, text)
                 if text == LEASE_NOT_FOUND
                     && names_lease(&operation.ask)
@@ -59,7 +65,7 @@ fn names_lease(ask: &Ask) -> bool {
     matches!(ask, Ask::Put(request) if request.lease != 0)
 }
 
-/// Whether a revision is the end of a lease: all of its keys go, in their order, and nothing else happens.
+/// Whether a revision is a lease revocation: it deletes all of the lease's keys in key order, and nothing else.
 fn is_lease_end(rows: &Rows, revision: i64, changes: &[Change]) -> bool {
     let Some(Change::Delete(first)) = changes.first() else { return false };
     let Some(lease) = rows.at(first, revision - 1).map(|kv| kv.lease).filter(|lease| *lease != 0) else { return false };
@@ -78,7 +84,7 @@ fn wrong(operation: &Operation, what: String) -> Violation {
     }
 }
 
-/// For each operation, the newest revision of any that had ended when it began.
+/// For each operation, the highest revision returned by any operation that completed before it was invoked.
 fn floors(history: &History) -> Vec<i64> {
     enum Event {
         Begin(usize),
@@ -121,7 +127,8 @@ fn check_answer<'a>(
     if let Answer::Compact(_) = answer {
         return Ok(());
     }
-    // A write stands at its own revision, and what it saw is the state before; whatever changes nothing saw the state itself.
+    // A write is ordered at its own revision and sees the preceding state. An operation without changes sees the state
+    // at its revision.
     let written = rows.changes.get(&revision).map_or(&[][..], Vec::as_slice);
     if may_write(&operation.ask) {
         let mut model = Model::at(rows, revision - 1);
@@ -155,7 +162,7 @@ fn check_answer<'a>(
     }
 }
 
-/// A rejection is right if the rules reject the request at some place where it can have stood.
+/// A rejection is valid if the model rejects the request at some revision at which it may have been ordered.
 fn check_rejection(operation: &Operation, text: &str, floor: i64, rows: &Rows) -> Result<(), Violation> {
     match &operation.ask {
         Ask::HashKv(pb::HashKvRequest { revision }) | Ask::Compact(pb::CompactionRequest { revision, .. }) => {
@@ -199,7 +206,7 @@ fn is_read_only(request: &pb::TxnRequest) -> bool {
     ranges(request).is_some()
 }
 
-/// The ranges of a transaction that has nothing else.
+/// The ranges of a transaction, or `None` if it contains any other operation.
 fn ranges(request: &pb::TxnRequest) -> Option<Vec<&pb::RangeRequest>> {
     let ops = request.success.iter().chain(&request.failure);
     ops.map(|op| match &op.request {
@@ -217,7 +224,7 @@ pub(super) fn is_serializable(ask: &Ask) -> bool {
     }
 }
 
-/// Whether two answers are the same, ids and terms apart, and the order of equal elements.
+/// Whether two responses are equal, ignoring IDs, terms and the order of keys that sort equally.
 fn same(ask: &Ask, modelled: &Answer, answer: &Answer) -> bool {
     let mut answer = answer.clone();
     if let Some(header) = answer.header_mut() {
@@ -259,7 +266,8 @@ fn same_range(request: &pb::RangeRequest, modelled: &pb::RangeResponse, answer: 
     if modelled == answer || request.sort_target == 0 {
         return modelled == answer;
     }
-    // Equal elements may come in any order, so only their order by the target counts; of values that were left out it does not show.
+    // Ties may come in any order, so only the order by the sort target is checked. It cannot be checked if the target
+    // is the value and values are omitted.
     let is_hidden = request.sort_target == 4 && request.keys_only;
     let rank = |kv: &detcd_proto::mvccpb::KeyValue| match request.sort_target {
         1 => (kv.version, Bytes::new()),
@@ -279,25 +287,25 @@ fn same_range(request: &pb::RangeRequest, modelled: &pb::RangeResponse, answer: 
     (is_sorted || is_hidden) && by_key(modelled) == by_key(answer)
 }
 
-/// The ends of answers, in their order, and the newest of what was told by then.
+/// The running maximum of the values that responses reported, by completion event.
 #[derive(Default)]
 struct Told<T>(Vec<(u64, T)>);
 
 impl<T: Copy + Ord> Told<T> {
-    /// The newest that was told before `invoked`.
+    /// The maximum reported before event `invoked`.
     fn before(&self, invoked: u64) -> Option<T> {
         let before = self.0.partition_point(|(end, _)| *end < invoked);
         before.checked_sub(1).map(|last| self.0[last].1)
     }
 
-    /// This was told at the end of an operation, which is the last so far.
+    /// Records a value. Calls must be in completion order.
     fn add(&mut self, completed: u64, told: T) {
         let newest = self.0.last().map_or(told, |(_, newest)| told.max(*newest));
         self.0.push((completed, newest));
     }
 }
 
-/// There is one cluster of so many members, and no member's terms fall.
+/// Checks that all responses come from one cluster of at most `members` members, and that no member's term decreases.
 fn check_terms(history: &History, members: usize) -> Result<(), Violation> {
     let mut cluster = None;
     let mut terms_of: BTreeMap<u64, Told<u64>> = BTreeMap::new();
@@ -320,7 +328,7 @@ fn check_terms(history: &History, members: usize) -> Result<(), Violation> {
     Ok(())
 }
 
-/// In one life no member goes back: what it has told once, it tells whoever asks it later, even those who take the past for an answer.
+/// Checks that the revisions reported by one incarnation of a member never decrease, even for serializable reads.
 fn check_members(history: &History) -> Result<(), Violation> {
     let mut told_by: BTreeMap<(usize, u64), Told<i64>> = BTreeMap::new();
     for operation in &history.operations {
@@ -341,7 +349,8 @@ fn check_members(history: &History) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Revisions that no answered operation owns must be those of operations of unknown fate, one each.
+/// Checks that each revision not owned by an acknowledged operation belongs to a distinct operation with an unknown
+/// outcome.
 fn explain_the_rest(
     history: &History,
     floors: &[i64],
@@ -355,7 +364,7 @@ fn explain_the_rest(
         .filter(|(operation, _)| matches!(operation.outcome, Outcome::Uncertain(_)) && may_write(&operation.ask))
         .collect();
     let mut by_token: BTreeMap<Bytes, usize> = BTreeMap::new();
-    // A put that keeps a value repeats somebody else's.
+    // A put with `ignore_value` repeats another operation's value.
     let mut copies: Vec<usize> = Vec::new();
     for (place, (operation, _)) in uncertain.iter().enumerate() {
         let mut found = Vec::new();
@@ -390,7 +399,7 @@ fn explain_the_rest(
     })
 }
 
-/// Gives every revision an operation of its own, by augmenting paths.
+/// Matches every revision to a distinct operation, using augmenting paths.
 fn assign(unexplained: &[(i64, Vec<usize>)]) -> Result<(), i64> {
     let mut taken: BTreeMap<usize, usize> = BTreeMap::new();
     for (place, (revision, _)) in unexplained.iter().enumerate() {

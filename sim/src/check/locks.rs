@@ -1,6 +1,8 @@
-//! A lock protects what its holders write: once a holder has written, none of those before it does any more, whoever was paused, cut off or told too late that its lease had ended.
+//! Lock oracle: once a lock holder has written, no earlier holder writes again, even if it was paused, partitioned or
+//! learned late that its lease had expired.
 //!
-//! Holders prove the lock by the create revision of its key, and every later one has a higher revision. So these may never go down from write to write, by the revisions of the writes.
+//! The create revision of the lock key serves as a fencing token, and each later holder has a higher one. The tokens
+//! must therefore never decrease when writes are ordered by revision.
 
 use std::collections::BTreeMap;
 
@@ -14,13 +16,13 @@ use crate::record::{Answer, Ask, History, Operation, Outcome};
 
 /// The name of the lock.
 pub const LOCK: &[u8] = b"a-lock";
-/// The key that it protects.
+/// The key that the lock protects.
 pub const GUARDED: &[u8] = b"b-guarded";
 
-/// Checks all writes that were protected by the lock.
+/// Checks all writes made under the lock.
 ///
 /// # Errors
-/// One that came after the lock had gone to somebody else.
+/// A former holder wrote after a later holder did.
 pub fn check(history: &History) -> Result<(), Violation> {
     let writes: BTreeMap<i64, (i64, &Operation)> = history.operations.iter().filter_map(guarded).collect();
     let mut last: Option<(i64, &Operation)> = None;
@@ -38,7 +40,7 @@ pub fn check(history: &History) -> Result<(), Violation> {
     Ok(())
 }
 
-/// The revision of a write under the lock, and the proof that it was made with.
+/// For a successful write under the lock, returns its revision and its fencing token.
 #[must_use]
 pub fn guarded(operation: &Operation) -> Option<(i64, (i64, &Operation))> {
     let (Ask::Txn(request), Outcome::Answered(answer)) = (&operation.ask, &operation.outcome) else { return None };
@@ -51,7 +53,8 @@ pub fn guarded(operation: &Operation) -> Option<(i64, (i64, &Operation))> {
     }
 }
 
-/// Whether the service for locks made a revision, for which no client has asked in so many words: it puts the key of one who wants the lock, or deletes it.
+/// Whether the lock service, rather than an explicit client request, wrote this revision by creating or deleting a
+/// contender's key.
 #[must_use]
 pub fn is_of_service(rows: &Rows, revision: i64) -> bool {
     let is_of_lock = |change: &Change| match change {

@@ -1,42 +1,42 @@
-//! How far the log was, and each member in it, at every moment: what a reader can have been told of.
+//! Tracks the commit index and each member's applied index over time, which bound what a read can have observed.
 
 use std::time::Duration;
 
 use crate::leases::Span;
 
-/// What was seen of it, in order of time.
+/// Commit and apply observations, in time order.
 #[derive(Clone, Debug, Default)]
 pub struct LogProgress {
-    /// When the last committed entry became this one.
+    /// The time and value of each commit index update.
     committed: Vec<(Duration, u64)>,
-    /// When the member at a place had applied up to this one. It begins anew, and maybe further back, with each life.
+    /// The time, member slot and applied index of each observation. The index may go back after a restart.
     applied: Vec<(Duration, usize, u64)>,
 }
 
 impl LogProgress {
-    /// An entry is committed, and with it all before.
+    /// Records that the log is committed up to `index`.
     pub fn on_committed(&mut self, at: Duration, index: u64) {
         self.committed.push((at, index));
     }
 
-    /// A member has applied everything up to an entry.
+    /// Records that a member has applied the log up to `index`.
     pub fn on_applied(&mut self, at: Duration, place: usize, index: u64) {
         self.applied.push((at, place, index));
     }
 
-    /// The last entry that was committed before this moment: whoever asks then for the newest state sees it.
+    /// The commit index strictly before the given time. A linearizable read invoked at that time must observe it.
     #[must_use]
     pub fn committed_before(&self, moment: Duration) -> u64 {
         last(&self.committed[..self.committed.partition_point(|(at, _)| *at < moment)])
     }
 
-    /// The last entry that was committed up to this moment: nobody knows more.
+    /// The commit index at the given time. No member can know of a later one.
     #[must_use]
     pub fn committed_by(&self, moment: Duration) -> u64 {
         last(&self.committed[..self.committed.partition_point(|(at, _)| *at <= moment)])
     }
 
-    /// What the member at `place` had applied at least, at any time of this span: less than before, if it began another life.
+    /// The lowest applied index of the member in the given slot during the span. A restart may lower it.
     #[must_use]
     pub fn applied_during(&self, place: usize, (from, to): Span) -> u64 {
         let own = |(_, at, index): &(Duration, usize, u64)| (*at == place).then_some(*index);

@@ -1,6 +1,6 @@
-//! The memory budget: no consumer exceeds its share, and no client receives a response that could not fit into it.
+//! Memory budget oracle: no consumer exceeds its share, and no client receives a response larger than the share.
 //!
-//! The first part trusts the member's accounting. The second checks that accounting from outside.
+//! The first check trusts the member's accounting. The second verifies that accounting from outside.
 
 use detcd_core::memory::{Consumer, Shares};
 use detcd_io::memory::MemoryBudget;
@@ -14,26 +14,26 @@ use crate::record::{Answer, Ask, History, Operation, Outcome};
 /// The consumers that clients drive. The Raft log has its own bound, because one entry may exceed its share.
 const CLIENT_DRIVEN: [Consumer; 3] = [Consumer::Watchers, Consumer::WatchEvents, Consumer::Responses];
 
-/// The first consumer that has ever held more than its share, with the bytes that it held.
+/// The first consumer that ever exceeded its share, with its peak usage in bytes.
 #[must_use]
 pub fn overdraft(budget: &MemoryBudget) -> Option<(Consumer, usize)> {
     let peaks = CLIENT_DRIVEN.into_iter().map(|consumer| (consumer, budget.peak(consumer)));
     peaks.into_iter().find(|(consumer, peak)| budget.limit(*consumer) < *peak)
 }
 
-/// Whether an error says that a response does not fit into the budget.
+/// Whether an error reports that a response exceeds the memory budget.
 #[must_use]
 pub fn is_too_large(error: &str) -> bool {
     error.contains("--memory-budget")
 }
 
-/// Checks what the members accounted for, and what their clients received.
+/// Checks the members' accounting and the sizes of the responses that clients received.
 ///
 /// # Errors
-/// The first share that was exceeded, or a refusal without a cause.
+/// The first share that was exceeded, or a request that was rejected without cause.
 pub fn check(shares: &Shares, overdraft: Option<(Consumer, usize)>, history: &History) -> Result<(), Violation> {
     let is_refused = |operation: &&Operation| matches!(&operation.outcome, Outcome::Refused(text) | Outcome::Uncertain(text) if is_too_large(text));
-    // No response of a run comes near the default share.
+    // No response in a simulation comes near the default share.
     let is_ample = shares.get(Consumer::Responses) == Shares::default().get(Consumer::Responses);
     if let Some(operation) = history.operations.iter().find(is_refused).filter(|_| is_ample) {
         let what = format!("operation {} was refused although the memory budget is ample", operation.invoked);
@@ -49,7 +49,7 @@ pub fn check(shares: &Shares, overdraft: Option<(Consumer, usize)>, history: &Hi
     }
 }
 
-/// The keys and values of a response that was in memory at once.
+/// The key and value bytes of a response that was held in memory all at once. Streamed responses count as zero.
 fn response_bytes(operation: &Operation) -> usize {
     match &operation.outcome {
         _ if matches!(operation.ask, Ask::Stream(_)) => 0,

@@ -1,6 +1,7 @@
-//! The promises, one file each. A violation names the promise that was broken and what shows it.
+//! The simulator's oracles, one per file. A violation names the broken invariant and the evidence for it.
 //!
-//! Each oracle looks at what clients saw and at what the machine holds when everything is over. None of them asks the member.
+//! Each oracle examines what clients observed and what the machine holds at the end of the run. None of them queries
+//! the member.
 
 pub mod archive;
 pub mod bounds;
@@ -29,92 +30,90 @@ pub mod watch;
 use std::fmt;
 use std::time::Duration;
 
-/// What a member promises.
+/// An invariant that the oracles check. The variant names appear in reports and in the scoreboard.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Promise {
-    /// An acknowledged write survives, and a revision has one meaning.
+    /// Acknowledged writes survive, and a revision never changes its meaning.
     Durability,
-    /// Strict serializability: one order of all operations, by revision, that real time agrees with.
+    /// Strict serializability: all operations have one order, by revision, that is consistent with real time.
     Linear,
-    /// The store is what a replay of the log makes, and never ahead of it.
+    /// The store equals a replay of the log and is never ahead of the log.
     Replay,
-    /// A member starts on whatever its own crashes leave.
+    /// A member can restart from any state that its own crashes leave behind.
     Recovery,
-    /// A member ends by itself only if the machine failed.
+    /// A member exits on its own only after a fatal local error.
     Fault,
-    /// A lease lives as long as it was promised, and not much longer.
+    /// A lease lasts for its TTL and not much longer.
     Lease,
-    /// Room is refused when there is none, and only then.
+    /// Writes are rejected for lack of space exactly when the quota is exhausted.
     Quota,
-    /// A snapshot is the whole store as it was at one moment.
+    /// A snapshot is a consistent copy of the whole store at one point in time.
     Snapshot,
-    /// Members agree: Raft's five properties, and what members may say to each other.
+    /// Raft's five safety properties hold, and every message is consistent with its sender's state.
     Consensus,
-    /// What waits or is kept has a bound.
+    /// Queues and caches stay within their limits.
     Bounds,
-    /// When everything is healed, everything is answered.
+    /// Once faults are healed, every request gets a response.
     Progress,
-    /// And soon.
+    /// Once faults are healed, responses arrive within the latency budget.
     Latency,
-    /// Watchers are told everything once, in order, and nothing else.
+    /// Watchers receive every event exactly once, in order, and nothing else.
     Watch,
-    /// Whoever had a lock writes nothing under it any more once its next holder has.
+    /// A former lock holder cannot write under the lock once a later holder has.
     Lock,
-    /// Nobody reads or writes without the right to, and whoever has it is served.
+    /// A request is served exactly when its user has the required permissions.
     Rights,
-    /// Where members are compared, one with other data is named, and nobody else.
+    /// A corruption check reports the member with inconsistent data, and no other.
     Corruption,
     /// No assertion fails.
     Assertion,
-    /// One seed is one run.
+    /// The same seed always produces the same run.
     Determinism,
 }
 
-/// A broken promise.
+/// A violation of an invariant.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Violation {
-    /// Which promise.
     pub promise: Promise,
-    /// What shows it.
+    /// Describes what went wrong.
     pub what: String,
-    /// Where to look.
     pub evidence: Evidence,
 }
 
-/// Where a broken promise shows, for a diagram.
+/// Locates a violation in the run, for the timeline diagram.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Evidence {
-    /// The operations that show it, by their places among all events.
+    /// The invocation events of the operations involved.
     pub operations: Vec<u64>,
-    /// The revisions that it is about.
+    /// The revisions involved.
     pub revisions: Vec<i64>,
-    /// The moment, if it was seen at once.
+    /// The virtual time of the violation, if it is known.
     pub at: Option<Duration>,
 }
 
 impl Violation {
-    /// `promise` is broken, as `what` shows.
+    /// Creates a violation without evidence.
     #[must_use]
     pub const fn new(promise: Promise, what: String) -> Self {
         let evidence = Evidence { operations: Vec::new(), revisions: Vec::new(), at: None };
         Self { promise, what, evidence }
     }
 
-    /// This operation shows it.
+    /// Adds the operation invoked at event `invoked` to the evidence.
     #[must_use]
     pub fn by(mut self, invoked: u64) -> Self {
         self.evidence.operations.push(invoked);
         self
     }
 
-    /// It is about this revision.
+    /// Adds a revision to the evidence.
     #[must_use]
     pub fn about(mut self, revision: i64) -> Self {
         self.evidence.revisions.push(revision);
         self
     }
 
-    /// It was seen at this moment.
+    /// Sets the virtual time of the violation.
     #[must_use]
     pub const fn at(mut self, moment: Duration) -> Self {
         self.evidence.at = Some(moment);

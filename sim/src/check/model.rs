@@ -1,6 +1,8 @@
-//! etcd's rules for keys, by the letter and slowly: a request, the state before it, what comes out.
+//! A simple reference model of etcd's KV semantics: it computes the response and changes of a request from the state
+//! before it.
 //!
-//! Written from the documented semantics, over plain maps, and from nothing else: where it differs from the member, one of them is wrong.
+//! It uses plain maps and is written only from the documented semantics. If it disagrees with the member, one of the
+//! two has a bug.
 
 use std::collections::BTreeMap;
 
@@ -13,26 +15,26 @@ use pb::response_op::Response;
 
 use super::rows::{Change, Rows};
 
-/// A store at one point, on the way through one request.
+/// The store at one revision, plus the changes of the request being executed.
 pub struct Model<'a> {
     /// The whole history.
     pub rows: &'a Rows,
-    /// What the keys hold that the request changed so far; all others hold what the history says.
+    /// The keys that the request has changed so far, with `None` for a delete. Other keys are read from the history.
     changed: BTreeMap<Bytes, Option<KeyValue>>,
     /// The revision before the request.
     pub revision: i64,
-    /// What the request did so far.
+    /// The changes that the request has made so far.
     pub changes: Vec<Change>,
 }
 
-/// An answer that changes nothing: its text.
+/// The error message of a request that is rejected without changing anything.
 pub type Rejection = &'static str;
 
-/// What a revision that is not there yet is answered with.
+/// The error for a request at a future revision.
 pub const FUTURE: Rejection = "etcdserver: mvcc: required revision is a future revision";
 const KEY_NOT_FOUND: Rejection = "etcdserver: key not found";
 
-/// What of the branches a transaction takes: decided before anything of it runs.
+/// The branches that a transaction takes. They are chosen before any operation runs.
 struct Path<'a> {
     succeeded: bool,
     ops: Vec<Step<'a>>,
@@ -46,13 +48,13 @@ enum Step<'a> {
 }
 
 impl<'a> Model<'a> {
-    /// The store after `revision`.
+    /// The store as of `revision`.
     #[must_use]
     pub const fn at(rows: &'a Rows, revision: i64) -> Self {
         Self { rows, changed: BTreeMap::new(), revision, changes: Vec::new() }
     }
 
-    /// What a key holds now.
+    /// The current value of a key.
     fn get(&self, key: &Bytes) -> Option<&KeyValue> {
         match self.changed.get(key) {
             Some(changed) => changed.as_ref(),
@@ -60,7 +62,7 @@ impl<'a> Model<'a> {
         }
     }
 
-    /// What the keys of a range hold now, in their order.
+    /// The current key-value pairs in a range, in key order.
     fn within(&self, key: &Bytes, range_end: &[u8]) -> Vec<&KeyValue> {
         if range_end.is_empty() {
             return self.get(key).into_iter().collect();
@@ -72,17 +74,16 @@ impl<'a> Model<'a> {
         names.into_iter().filter_map(|name| self.get(name)).collect()
     }
 
-    /// The revision that the next change gets, or that the request's changes have.
+    /// The revision that the request's changes get.
     const fn main(&self) -> i64 {
         self.revision + 1
     }
 
-    /// The store's revision as the request sees it now.
+    /// The store's revision as the request currently sees it.
     fn now(&self) -> i64 {
         if self.changes.is_empty() { self.revision } else { self.main() }
     }
 
-    /// A range.
     pub fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Rejection> {
         if request.revision > self.revision {
             return Err(FUTURE);
@@ -94,7 +95,6 @@ impl<'a> Model<'a> {
         Ok(response)
     }
 
-    /// A put.
     pub fn put(&mut self, request: &pb::PutRequest) -> Result<pb::PutResponse, Rejection> {
         let before = self.get(&request.key).cloned();
         if (request.ignore_value || request.ignore_lease) && before.is_none() {
@@ -118,7 +118,6 @@ impl<'a> Model<'a> {
         Ok(pb::PutResponse { header: header(main), prev_kv: before.filter(|_| request.prev_kv) })
     }
 
-    /// A range delete.
     pub fn delete(&mut self, request: &pb::DeleteRangeRequest) -> pb::DeleteRangeResponse {
         let gone: Vec<KeyValue> = self.within(&request.key, &request.range_end).into_iter().cloned().collect();
         for kv in &gone {
@@ -132,7 +131,6 @@ impl<'a> Model<'a> {
         }
     }
 
-    /// A transaction.
     pub fn txn(&mut self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Rejection> {
         let path = self.choose(request);
         self.check(&path)?;
@@ -153,7 +151,7 @@ impl<'a> Model<'a> {
         Path { succeeded, ops: ops.collect() }
     }
 
-    /// What must hold of the chosen branches before the first operation runs.
+    /// Validates the chosen branches before the first operation runs.
     fn check(&self, path: &Path<'_>) -> Result<(), Rejection> {
         for step in &path.ops {
             match step {
@@ -185,7 +183,7 @@ impl<'a> Model<'a> {
         pb::TxnResponse { header: header(0), succeeded: path.succeeded, responses }
     }
 
-    /// A missing key has zeros, and no value that could compare to anything.
+    /// Evaluates a comparison. A missing key has zero for all numeric targets and fails every value comparison.
     fn holds(&self, compare: &pb::Compare) -> bool {
         let found = self.within(&compare.key, &compare.range_end);
         if found.is_empty() {
@@ -204,13 +202,13 @@ fn relates(compare: &pb::Compare, kv: &KeyValue) -> bool {
         (2, Some(TargetUnion::ModRevision(given))) => kv.mod_revision.cmp(given),
         (3, Some(TargetUnion::Value(given))) => kv.value.cmp(given),
         (4, Some(TargetUnion::Lease(given))) => kv.lease.cmp(given),
-        // A number that is not the target's is not looked at.
+        // An operand that does not match the target is ignored, and the zero value is used.
         (0, _) => kv.version.cmp(&0),
         (1, _) => kv.create_revision.cmp(&0),
         (2, _) => kv.mod_revision.cmp(&0),
         (3, _) => kv.value.len().cmp(&0),
         (4, _) => kv.lease.cmp(&0),
-        // What nobody knows is equal to whatever is given.
+        // An unknown target compares as equal to any operand.
         _ => Equal,
     };
     match compare.result {
@@ -226,7 +224,7 @@ fn header(revision: i64) -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader { revision, ..pb::ResponseHeader::default() })
 }
 
-/// Whether a key is in what `key` and `range_end` mean on the wire.
+/// Whether `candidate` is in the range that `key` and `range_end` encode on the wire.
 pub(super) fn is_in(candidate: &[u8], key: &[u8], range_end: &[u8]) -> bool {
     match range_end {
         [] => candidate == key,
@@ -235,7 +233,7 @@ pub(super) fn is_in(candidate: &[u8], key: &[u8], range_end: &[u8]) -> bool {
     }
 }
 
-/// Answers a range from what its keys hold: all of them first, then every option in turn.
+/// Builds a range response from all key-value pairs in the range, applying each option in turn.
 fn select(found: Vec<&KeyValue>, request: &pb::RangeRequest) -> pb::RangeResponse {
     let mut kvs: Vec<KeyValue> = found.into_iter().cloned().collect();
     let count = kvs.len() as i64;
@@ -267,7 +265,7 @@ fn select(found: Vec<&KeyValue>, request: &pb::RangeRequest) -> pb::RangeRespons
     if request.keys_only {
         for kv in &mut kvs {
             kv.value = Bytes::new();
-            // Read from the index alone, unless values are what the keys are sorted by.
+            // Keys-only results are read from the index alone, unless they are sorted by value.
             if request.sort_target != 4 {
                 kv.lease = 0;
             }

@@ -1,6 +1,7 @@
-//! When everything is healed, everything is answered.
+//! Progress oracle: once faults are healed, every request gets a response.
 //!
-//! From the event on that the world names – a while after a healed member serves – no operation may end in doubt or be turned away, but for those of a member whose disk stays slow.
+//! The quiet period starts a while after a healed member serves again. From then on, no operation may be refused or
+//! have an unknown outcome, unless it went to the member whose disk stays slow.
 
 use std::time::Duration;
 
@@ -12,20 +13,20 @@ use crate::clients::GIVEN_UP;
 use crate::options::Options;
 use crate::record::{History, NO_SPACE, Outcome};
 
-/// Checks the operations that began then or later. There have to be some.
+/// Checks the operations invoked during the quiet period. There must be at least one.
 ///
 /// # Errors
-/// One that was not answered, or none at all.
+/// An operation failed, or none got a response.
 pub fn check(history: &History, calm: &QuietPeriod) -> Result<(), Violation> {
     let mut answered = 0;
     for operation in calm.operations(history) {
         match &operation.outcome {
             Outcome::Answered(_) | Outcome::Rejected(..) => answered += 1,
-            // What a quota allows is for another oracle to say.
+            // The quota oracle checks these.
             Outcome::Uncertain(text) if text == NO_SPACE => {}
-            // So is what fits into the memory budget.
+            // The memory oracle checks these.
             Outcome::Refused(text) | Outcome::Uncertain(text) if super::memory::is_too_large(text) => {}
-            // So is who may do what.
+            // The permissions oracle checks these.
             Outcome::Refused(text) if is_refusal(text) => {}
             Outcome::Refused(text) | Outcome::Uncertain(text) if text != GIVEN_UP => {
                 let what = format!("operation {} after the end of all trouble: {text}", operation.invoked);
@@ -40,10 +41,10 @@ pub fn check(history: &History, calm: &QuietPeriod) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Checks that what is old was let go, where members compact by age.
+/// Checks that periodic auto-compaction, if enabled, removed old revisions.
 ///
 /// # Errors
-/// It is still there.
+/// An old revision was not compacted.
 pub fn let_go(
     compactions: &Compactions,
     history: &History,

@@ -1,32 +1,33 @@
-//! The end of all trouble, from which on every promise about time holds.
+//! The fault-free period at the end of a run, in which the progress and latency invariants must hold.
 
 use detcd_core::ids::MemberId;
 
 use crate::record::{History, Operation};
 
-/// When nothing fails any more, and who is slow all the same.
+/// The start of the quiet period, and the member that stays slow during it.
 #[derive(Clone, Copy, Debug)]
 pub struct QuietPeriod {
-    /// The event from which on.
+    /// The event at which the quiet period starts.
     pub healed: u64,
-    /// The follower whose disk stays slow: its place and its id. Who asks it waits for its disk; who asks the others must not.
+    /// The slot and ID of the follower whose disk stays slow. Requests to it may wait for its disk, but requests to
+    /// other members must not.
     pub laggard: Option<(usize, MemberId)>,
 }
 
 impl QuietPeriod {
-    /// Nobody is slow.
+    /// A quiet period without a slow member.
     #[must_use]
     pub const fn from(healed: u64) -> Self {
         Self { healed, laggard: None }
     }
 
-    /// Whether the member at this place is slow.
+    /// Whether the member in this slot is the slow one.
     #[must_use]
     pub fn is_laggard(&self, place: usize) -> bool {
         self.laggard.is_some_and(|laggard| laggard.0 == place)
     }
 
-    /// The operations that were sent since then, to members that are not slow.
+    /// The operations invoked during the quiet period, except those sent to the slow member.
     pub fn operations<'a>(&'a self, history: &'a History) -> impl Iterator<Item = &'a Operation> {
         let sent = history.operations.iter().filter(|operation| operation.invoked >= self.healed);
         sent.filter(|operation| !self.is_laggard(operation.place))

@@ -1,10 +1,13 @@
-//! The backend quota and its alarm, judged by what clients were told, what the store measured, and what the log says.
+//! Checks the backend quota and the NOSPACE alarm against client responses, measured store sizes and the log.
 //!
-//! Nobody is refused room unless the store has reached the quota or the alarm is raised; what costs nothing is never refused; whatever costs something is refused while
-//! the store has reached it. The alarm is raised only by a store that has, and from then until it is lowered no put, transaction with a put, or grant takes
-//! effect. What a request costs is etcd's estimate, computed here from its description.
+//! - A request is rejected for lack of space only if the store has reached the quota or the alarm is active.
+//! - A request with zero cost is never rejected, and any other is rejected while the store is at the quota.
+//! - Only a store that has reached the quota raises the alarm.
+//! - While the alarm is active, no put, transaction with a put, or lease grant takes effect.
 //!
-//! Each member has a quota and a store of its own, and raises an alarm of its own; one alarm of anybody's stops them all.
+//! A request's cost is etcd's estimate, reimplemented here from its description.
+//!
+//! Each member has its own quota, store and alarm. An alarm from any member blocks writes on all of them.
 
 use detcd_core::apply::Write;
 use detcd_core::command::AlarmKind;
@@ -16,30 +19,30 @@ use super::durability::revision_of;
 use super::{Promise, Violation};
 use crate::record::{Ask, History, NO_SPACE, Operation, Outcome, Sized};
 
-/// The time between the raising of the alarm and its lowering, as the log tells it.
+/// A period in which a NOSPACE alarm was active, according to the log.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Raised {
-    /// Whose store was full.
+    /// The member whose store was full.
     pub member: MemberId,
-    /// The entry that raised it.
+    /// The index of the entry that raised the alarm.
     pub index: u64,
-    /// The newest revision then.
+    /// The current revision when the alarm was raised.
     pub revision: i64,
-    /// The newest revision when it was lowered.
+    /// The current revision when the alarm was disarmed.
     pub lowered: Option<i64>,
 }
 
-/// Every time that the alarm was raised.
+/// All periods in which a NOSPACE alarm was active.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct AlarmHistory {
     raised: Vec<Raised>,
 }
 
 impl AlarmHistory {
-    /// One entry of the log, with what it wrote; `revision` is the newest before it.
+    /// Records the writes of one log entry. `revision` is the current revision before the entry.
     ///
     /// # Errors
-    /// It wrote what a raised alarm forbids.
+    /// The entry made a write that an active alarm forbids.
     pub fn on_entry(
         &mut self,
         (index, revision): (u64, i64),
@@ -68,19 +71,20 @@ impl AlarmHistory {
         Ok(())
     }
 
-    /// The entry of the alarm before this one, since which there must be a reason. Between members an alarm may be long on its way: then there must be one at all.
+    /// The index of the previous alarm's entry, after which this alarm's cause must lie. Returns 0 in a cluster, where
+    /// an alarm may be in flight for a long time, so that any earlier cause counts.
     fn before(&self, number: usize, places: usize) -> u64 {
         if places > 1 { 0 } else { number.checked_sub(1).map_or(0, |before| self.raised[before].index) }
     }
 
-    /// Whether it may have been raised at some moment between two revisions.
+    /// Whether an alarm may have been active at some point between two revisions.
     fn may_be_raised(&self, from: i64, upto: i64) -> bool {
         let meets = |raised: &Raised| raised.revision <= upto && raised.lowered.is_none_or(|lowered| from <= lowered);
         self.raised.iter().any(meets)
     }
 }
 
-/// What a request counts for, in bytes.
+/// The quota cost of a request, in bytes.
 fn cost(ask: &Ask) -> u64 {
     match ask {
         Ask::Put(request) => cost_of_put(request),
@@ -105,11 +109,11 @@ fn cost_of_txn(request: &pb::TxnRequest) -> u64 {
     branch(&request.success).max(branch(&request.failure))
 }
 
-/// Who has which quota.
+/// The backend quota of each member.
 pub struct Quotas<'a> {
-    /// In bytes, by the places of members. Zero: none that a run reaches.
+    /// Quotas in bytes, by member slot. Zero means a quota that no run reaches.
     pub bytes: &'a [u64],
-    /// The place of the member of this id.
+    /// Maps a member ID to its slot.
     pub place_of: &'a dyn Fn(MemberId) -> Option<usize>,
 }
 
@@ -119,17 +123,17 @@ impl Quotas<'_> {
     }
 }
 
-/// Checks a run in which there are quotas.
+/// Checks a run that has quotas configured.
 ///
 /// # Errors
-/// The first operation that was refused or let through against the rules, or the first alarm without a cause.
+/// The first operation that was wrongly rejected or admitted, or the first alarm without a cause.
 pub fn check(history: &History, alarms: &AlarmHistory, quotas: &Quotas<'_>) -> Result<(), Violation> {
     let of_place = sizes_by_place(&history.sizes, quotas.bytes.len());
     let ceilings = ceilings(history);
     let mut floor = 0;
     let mut ends: Vec<(u64, i64)> = Vec::new();
     for (operation, ceiling) in history.operations.iter().zip(ceilings) {
-        // Operations come in the order of their ends.
+        // Operations are in completion order.
         let before = ends.partition_point(|(end, _)| *end < operation.invoked);
         let from = before.checked_sub(1).map_or(0, |last| ends[last].1);
         let (cost, quota) = (cost(&operation.ask), quotas.at(operation.place));
@@ -180,7 +184,8 @@ fn wrong(operation: &Operation, what: &str) -> Violation {
     Violation::new(Promise::Quota, format!("client {client}, operation {invoked} ({ask:?}) {what}")).by(*invoked)
 }
 
-/// The sizes that the member may have gone by between two events: what was measured then, and before it everything since the last one that it was seen to go by.
+/// The store sizes that the member may have used for quota checks between two events: those measured in the interval,
+/// and all earlier ones back to the last that the member was observed to use.
 fn sizes_between(sizes: &[Sized], from: u64, upto: u64) -> impl Iterator<Item = &Sized> {
     let begun = sizes.partition_point(|sized| sized.event < from);
     let is_old = |sized: &Sized| sized.told.is_some_and(|told| told < from);
@@ -189,7 +194,7 @@ fn sizes_between(sizes: &[Sized], from: u64, upto: u64) -> impl Iterator<Item = 
     sizes[first..end.max(first)].iter()
 }
 
-/// For each operation, the oldest revision that anybody was told who began after its end.
+/// For each operation, the lowest revision returned to any operation invoked after it completed.
 fn ceilings(history: &History) -> Vec<i64> {
     let mut begun: Vec<(u64, i64)> = Vec::new();
     for operation in &history.operations {
@@ -209,15 +214,17 @@ fn ceilings(history: &History) -> Vec<i64> {
     history.operations.iter().map(|operation| later(operation.completed).map_or(i64::MAX, |found| found.1)).collect()
 }
 
-/// Before an alarm, and after the one `before` it, the store was so large that the dearest request did not fit.
+/// Checks that, between the previous alarm and this one, the store was at some point too large for the costliest
+/// request.
 fn raised_for_a_reason(
     sizes: &[Sized],
     (raised, before): (&Raised, u64),
     dearest: u64,
     quota: u64,
 ) -> Result<(), Violation> {
-    // A measure carries the index of its batch and is in force once that is committed: at the latest with the next batch. So it may be the last but one before
-    // the alarm before that was still in force after it.
+    // A size sample carries the index of its batch and takes effect when that batch commits, at the latest with the
+    // next batch. The second-to-last sample before the previous alarm may therefore still have been in effect after
+    // that alarm.
     let known = sizes.iter().filter(|sized| sized.applied <= raised.index);
     let newest_upto = |upto: u64| known.clone().map(|sized| sized.applied).filter(|applied| *applied <= upto).max();
     let first = newest_upto(before).and_then(|newest| newest_upto(newest.checked_sub(1)?)).unwrap_or(0);

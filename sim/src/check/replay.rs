@@ -1,8 +1,9 @@
-//! The store is what a replay of the log makes, and the log is never behind the store.
+//! Replay oracle: the store equals a replay of the log, and the log is never behind the store.
 //!
-//! Two looks. After every crash: the log that is left reaches the store's applied index, or the store would know what was never promised. At the end: every committed
-//! entry from the first on – files that were released included – goes through the engine's own apply over plain maps, and the tables must be the same,
-//! row for row.
+//! - After every crash, the surviving WAL must reach the store's applied index. Otherwise the store would hold data
+//!   that was never durably logged.
+//! - At the end, all committed entries, including those in purged WAL segments, go through the real apply code over
+//!   plain maps. The resulting tables must match the store row for row.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -35,18 +36,18 @@ use crate::mutants::Aside;
 use crate::store::{Tables, number};
 use crate::world::DATA_DIR;
 
-/// Which files of a log are read.
+/// Which WAL segments to read.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Files {
-    /// Those that a start reads, which believes the name of the newest snapshot.
+    /// Those that a restart reads, trusting the name of the newest snapshot file.
     Needed,
-    /// All that are there.
+    /// All that currently exist.
     Present,
-    /// All that ever were.
+    /// All that ever existed, including purged ones.
     Ever,
 }
 
-/// Reads the log as a tool would: a copy of its files, without the machine's troubles.
+/// Reads the WAL like an offline tool: from a copy of its files, without fault injection.
 fn read_log(machine: &Machine, dir: &Path, files: Files) -> Result<Option<Recovered>, WalError> {
     let _bug = Aside::set();
     let is_log = |path: &Path| path.extension().is_some_and(|extension| extension == "wal");
@@ -72,7 +73,7 @@ fn read_log(machine: &Machine, dir: &Path, files: Files) -> Result<Option<Recove
     recovered.map(Some)
 }
 
-/// The mark by the name of the newest `.snap` file, which mostly is the log's newest.
+/// The log position in the name of the newest `.snap` file. This is usually the WAL's newest snapshot record.
 fn newest_snap(machine: &Machine) -> LogPosition {
     let (disk, dir) = (MemoryDisk::new(), Path::new(DATA_DIR).join("member/snap"));
     let is_snap = |path: &Path| path.extension().is_some_and(|extension| extension == "snap");
@@ -82,7 +83,7 @@ fn newest_snap(machine: &Machine) -> LogPosition {
     now(snap::newest_name(&disk, &dir)).ok().flatten().unwrap_or(LogPosition::ZERO)
 }
 
-/// Runs a future that never waits.
+/// Runs a future that completes on its first poll.
 pub(super) fn now<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(value) => value,
@@ -90,10 +91,10 @@ pub(super) fn now<T>(future: impl Future<Output = T>) -> T {
     }
 }
 
-/// After a crash: the log that is left covers the store.
+/// Checks after a crash that the surviving WAL reaches the store's applied index.
 ///
 /// # Errors
-/// It does not.
+/// The WAL is missing, unreadable, or behind the store.
 pub fn covers(machine: &Machine, dir: &Path) -> Result<(), Violation> {
     let applied = applied(machine);
     let broken = |what: String| Err(Violation::new(Promise::Replay, what));
@@ -113,32 +114,34 @@ pub fn covers(machine: &Machine, dir: &Path) -> Result<(), Violation> {
     }
 }
 
-/// Whether there is a log.
+/// Whether the machine has a WAL.
 #[must_use]
 pub fn has_log(machine: &Machine, dir: &Path) -> bool {
     !matches!(read_log(machine, dir, Files::Needed), Ok(None))
 }
 
-/// Where a machine's store stands in the log.
+/// The applied index of a machine's store.
 #[must_use]
 pub fn applied(machine: &Machine) -> u64 {
     number(machine.look().tables(), buckets::APPLIED_INDEX)
 }
 
-/// Everything that the log of a member that is alone ever held.
+/// All entries that the WAL of a single-member cluster ever held.
 ///
 /// # Errors
-/// It cannot be read.
+/// The WAL is missing or unreadable.
 pub fn whole_log(machine: &Machine, dir: &Path) -> Result<Vec<Entry>, Violation> {
     let broken = |what: String| Violation::new(Promise::Replay, what);
     let recovered = read_log(machine, dir, Files::Ever).map_err(|error| broken(format!("the log: {error}")))?;
     recovered.map(|recovered| recovered.entries).ok_or_else(|| broken("there is no log".to_owned()))
 }
 
-/// At the end: everything that was committed, once more, as far as the foremost store, with a look at each store and each snapshot where it stands.
+/// Replays the committed log at the end of a run, up to the most advanced store. Each store and snapshot is compared
+/// with the replay at its applied index.
 ///
 /// # Errors
-/// The engine does not take it, or a snapshot is not what it makes. (Of stores that are not, [`Replay::stores`] tells: what clients were told shows more.)
+/// An entry fails to apply, or a snapshot differs from the replay. A store mismatch is deferred to [`Replay::stores`],
+/// because the client-side oracles give more useful evidence.
 pub fn replay(machines: &[&Machine], committed: &[Entry], snapshots: &[Snapshot]) -> Result<Replay, Violation> {
     let _bug = Aside::set();
     let mut stores: Vec<(u64, &Machine)> = machines.iter().map(|machine| (applied(machine), *machine)).collect();
@@ -156,15 +159,15 @@ pub fn replay(machines: &[&Machine], committed: &[Entry], snapshots: &[Snapshot]
         let fits = check_tables(machine.look().tables(), &replay);
         replay.stores = replay.stores.and_then(|()| fits.map_err(|what| Violation::new(Promise::Replay, what)));
     }
-    // Of a store that was ahead of all that are left.
+    // Snapshots of a store that was ahead of all remaining stores.
     snapshots.try_for_each(|(upto, snapshot)| replay.pass(committed, upto, snapshot))?;
     Ok(replay)
 }
 
-/// What is left of a member's log is what was committed, as far as that goes.
+/// Checks that the applied entries remaining in a member's WAL match the committed log.
 ///
 /// # Errors
-/// It is not, or it cannot be read.
+/// An entry differs, or the WAL is missing or unreadable.
 pub fn check_log(machine: &Machine, dir: &Path, committed: &[Entry]) -> Result<(), Violation> {
     let broken = |what: String| Err(Violation::new(Promise::Replay, what));
     let recovered = match read_log(machine, dir, Files::Present) {
@@ -181,7 +184,7 @@ pub fn check_log(machine: &Machine, dir: &Path, committed: &[Entry]) -> Result<(
     Ok(())
 }
 
-/// The tables are what the log makes.
+/// Checks that the stored tables match the replay.
 fn check_tables(stored: &Tables, replay: &Replay) -> Result<(), String> {
     let empty = Table::new();
     let mut meta = replay.tables.get(&Bucket::Meta).cloned().unwrap_or_default();
@@ -189,7 +192,7 @@ fn check_tables(stored: &Tables, replay: &Replay) -> Result<(), String> {
     let finished = stored.get(&Bucket::Meta).and_then(|meta| meta.get(buckets::FINISHED_COMPACTION));
     let finished = finished.and_then(|mark| RevisionKey::parse(mark)).map_or(-1, |(revision, _)| revision.main);
     if finished != replay.compacted() {
-        // A compaction that the end cut short: it has removed nothing but what it may.
+        // The run ended during a compaction. It must have removed only rows that it was allowed to remove.
         let is_known = finished == -1 || replay.compactions.contains(&finished);
         let rows = stored.get(&Bucket::Key).unwrap_or(&empty);
         let is_between = rows.iter().all(|(place, value)| replay.history.get(place) == Some(value))
@@ -224,16 +227,16 @@ fn compare(bucket: Bucket, made: &Table, stored: &Table) -> Result<(), String> {
     Err(format!("table {}, row {key:?}: the log makes {:?}, the store holds {:?}", bucket.name(), of(made), of(stored)))
 }
 
-/// What came of one entry.
+/// The result of applying one entry.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Carried {
-    /// The newest revision afterwards.
+    /// The current revision after the entry.
     pub revision: i64,
-    /// Why nothing came of it.
+    /// Why the entry was rejected, if it was.
     pub refused: Option<Rejected>,
 }
 
-/// A store of plain maps under the engine's apply.
+/// A store made of plain maps, driven by the real apply code.
 pub struct Replay {
     index: KeyIndex,
     rows: BTreeMap<Revision, KeyValue>,
@@ -242,15 +245,15 @@ pub struct Replay {
     leases: LeaseTable,
     tables: Tables,
     auth: AuthStore,
-    /// Their revisions, in order.
+    /// The revisions of all compactions, in order.
     compactions: Vec<i64>,
-    /// Whether each store is what the log makes.
+    /// The first mismatch between a store and the replay, if any.
     pub stores: Result<(), Violation>,
-    /// When the alarm of a full store was raised.
+    /// The periods in which a NOSPACE alarm was active.
     pub raised: AlarmHistory,
-    /// Table `key` as if nothing had ever been compacted.
+    /// The `key` bucket as if nothing had been compacted.
     pub history: Table,
-    /// What came of each entry, from the first one on.
+    /// The result of each entry, starting at index 1.
     pub carried: Vec<Carried>,
 }
 
@@ -261,7 +264,7 @@ impl Replay {
         &self.compactions
     }
 
-    /// The last entry that was applied.
+    /// The index of the last applied entry.
     const fn applied(&self) -> Index {
         Index(self.carried.len() as u64)
     }
@@ -283,14 +286,14 @@ impl Replay {
         }
     }
 
-    /// Goes on to where a snapshot stands, and looks whether all of its tables are what the log makes.
+    /// Advances to a snapshot's applied index and checks that all of its tables match the replay.
     fn pass(&mut self, log: &[Entry], upto: u64, snapshot: &Snapshot) -> Result<(), Violation> {
         self.advance(log, upto)?;
         let wrong = |what| Violation::new(Promise::Snapshot, format!("at entry {upto}: {what}"));
         check_tables(&snapshot.tables, self).map_err(wrong)
     }
 
-    /// Applies what is not applied yet, up to `upto`.
+    /// Applies the remaining entries up to the given index.
     fn advance(&mut self, log: &[Entry], upto: u64) -> Result<(), Violation> {
         let broken = |what: String| Violation::new(Promise::Replay, what);
         let next = log.partition_point(|entry| entry.index <= self.applied());
@@ -415,7 +418,7 @@ impl Replay {
     }
 }
 
-/// The revision that a write is of, if it is one of keys.
+/// The main revision of a write, if it is a single put or tombstone.
 const fn revision_of(write: &Write) -> Option<i64> {
     match write {
         Write::Row { revision, .. } | Write::Tombstone { revision, .. } => Some(revision.main),
@@ -427,7 +430,7 @@ fn set(tables: &mut Tables, bucket: Bucket, key: &[u8], value: Vec<u8>) {
     tables.entry(bucket).or_default().insert(Bytes::copy_from_slice(key), value.into());
 }
 
-/// The row at this revision is not there.
+/// No row exists at the requested revision.
 #[derive(Debug)]
 pub struct Missing;
 
@@ -491,7 +494,7 @@ impl View for Replay {
 mod tests {
     use super::*;
 
-    /// Revisions 2 to 5 of one key each, compacted at 4, which took the row of 2 and of 3; and a lease.
+    /// One row at each of revisions 2 to 5, plus a lease. A compaction at 4 has removed the rows at 2 and 3.
     fn replayed() -> Replay {
         let mut replay = Replay { compactions: vec![3, 4], ..Replay::new() };
         for main in 2..=5 {
@@ -506,7 +509,7 @@ mod tests {
         replay
     }
 
-    /// What a member holds that has swept up to `finished`, and of table `key` these revisions.
+    /// The tables of a member that finished the compaction at `finished` and has `revisions` in its `key` bucket.
     fn stored(finished: i64, revisions: &[i64]) -> Tables {
         let replay = replayed();
         let mut tables = replay.tables.clone();

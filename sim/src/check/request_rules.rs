@@ -1,4 +1,5 @@
-//! Which requests are turned away whatever the store holds, and with what words: etcd's rules for requests, written down once more.
+//! A reference implementation of etcd's request validation: which requests are rejected regardless of the store's
+//! contents, and with which error.
 
 use std::collections::BTreeSet;
 
@@ -19,15 +20,15 @@ const SORT: Rejection = "etcdserver: invalid sort option";
 const STREAM_SORT: Rejection = "RangeStream does not support custom sort orders";
 const STREAM_FILTER: Rejection = "RangeStream does not support revision filters";
 const TOO_LARGE: Rejection = "etcdserver: request is too large";
-/// Bytes of a request, by default. One with a value of this length has more.
+/// The default request size limit. A request with a value of this length exceeds it.
 pub const REQUEST_BYTES_MAX: usize = 1_572_864;
-/// Operations of a transaction, by default.
+/// The default limit on operations per transaction.
 const OPERATIONS_MAX: usize = 128;
 
-/// Whether a request may be carried out at all.
+/// Validates a request.
 ///
 /// # Errors
-/// What it is turned away with.
+/// The error that etcd returns for the request.
 pub fn check(ask: &Ask) -> Result<(), Rejection> {
     match ask {
         Ask::Put(request) => put(request),
@@ -91,7 +92,8 @@ fn requests(request: &pb::TxnRequest, most: usize) -> Result<(), Rejection> {
     })
 }
 
-/// Whether a branch that has no transactions inside it writes no key twice. Of others clients of a run ask only what is lawful.
+/// Checks that a branch writes no key twice. Nested transactions are not examined, because simulated clients only send
+/// valid ones.
 fn writes_once(ops: &[pb::RequestOp]) -> Result<(), Rejection> {
     let mut written = BTreeSet::new();
     let deletes = ops.iter().filter_map(|op| match &op.request {
@@ -100,7 +102,7 @@ fn writes_once(ops: &[pb::RequestOp]) -> Result<(), Rejection> {
     });
     for op in ops {
         let Some(Request::RequestPut(put)) = &op.request else { continue };
-        // What begins at a key and has no end counts as nothing.
+        // An open-ended delete range counts as empty.
         let is_deleted = deletes.clone().any(|delete| match &*delete.range_end {
             [] => delete.key == put.key,
             [0] => false,

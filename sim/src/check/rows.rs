@@ -1,7 +1,8 @@
-//! The history of all keys, read from the store's rows: what every revision changed, and every state there ever was.
+//! The MVCC history of all keys, decoded from the store's rows: the changes of every revision and the state at any
+//! revision.
 //!
-//! The rows are those of every revision, as a replay of the whole log makes them, compacted or not. They are read with the format's own rules, not with the store's
-//! code.
+//! The rows cover every revision, compacted or not, as produced by replaying the whole Raft log. They are decoded from
+//! the format's rules, independently of the store's code.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -12,40 +13,38 @@ use prost::Message as _;
 
 use super::{Promise, Violation};
 
-/// One state of all keys.
+/// The keyspace at one revision.
 pub type State = BTreeMap<Bytes, KeyValue>;
 
-/// What one revision did to one key: a value, or its end.
+/// A change to one key in one revision.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
-    /// The key holds this.
     Put(KeyValue),
-    /// The key is gone.
     Delete(Bytes),
 }
 
-/// Everything that ever happened to the keys.
+/// The full history of the keyspace.
 #[derive(Debug, Default)]
 pub struct Rows {
-    /// The changes of each revision, in their order.
+    /// The changes of each revision, in sub-revision order.
     pub changes: BTreeMap<i64, Vec<Change>>,
-    /// What each revision left of each key that it touched, oldest first.
+    /// The versions of each key, oldest first. `None` is a tombstone.
     keys: BTreeMap<Bytes, Vec<(i64, Option<KeyValue>)>>,
-    /// What is to be known of each row, in their order.
+    /// Metadata of each row, in row order.
     places: Vec<Place>,
     sums: Sums,
 }
 
-/// Table `key`.
+/// The rows of the `key` bucket.
 pub type Table = BTreeMap<Bytes, Bytes>;
 
 const REVISION_BYTES: usize = 17;
 
 impl Rows {
-    /// Reads table `key`.
+    /// Decodes the `key` bucket.
     ///
     /// # Errors
-    /// A row that no rule allows.
+    /// A row is malformed, or a revision or sub-revision is missing.
     pub fn read(table: &Table) -> Result<Self, Violation> {
         let mut rows = Self { places: places(table), sums: Sums::of(table), ..Self::default() };
         for (key, value) in table {
@@ -86,12 +85,12 @@ impl Rows {
         state
     }
 
-    /// Every key that ever was, in their order.
+    /// Every key that ever existed, in key order.
     pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
         self.keys.keys()
     }
 
-    /// What `key` held at `revision`.
+    /// The value of `key` at `revision`.
     #[must_use]
     pub fn at(&self, key: &Bytes, revision: i64) -> Option<&KeyValue> {
         let lives = self.keys.get(key)?;
@@ -99,14 +98,14 @@ impl Rows {
         lives[newer.checked_sub(1)?].1.as_ref()
     }
 
-    /// etcd's hash of everything up to `revision`, after a compaction at `compacted`; -1 for none.
+    /// etcd's KV hash up to `revision`, after a compaction at `compacted` (-1 if there was none).
     #[must_use]
     pub fn hash(&self, revision: i64, compacted: i64, kept: Kept) -> u32 {
         let is_kept = |place: &Place| place.says_at(revision, kept);
-        // Rows lie by their revisions.
+        // Rows are sorted by revision.
         let until = |revision| self.places.partition_point(|place| place.main <= revision);
         let (old, end) = (until(compacted.min(revision)), until(revision));
-        // etcd takes a key for dead that this very revision deleted and put again.
+        // etcd treats a key as deleted if this same revision deleted it and put it again.
         let there = self.changes.get(&revision).filter(|_| compacted < revision && matches!(kept, Kept::Live));
         let is_put_again = |change: &&Change| matches!(change, Change::Delete(key) if self.at(key, revision).is_some());
         let put_again = there.into_iter().flatten().filter(is_put_again).count();
@@ -121,11 +120,11 @@ impl Rows {
         };
         let counted = (0..old).filter(|row| is_counted(&self.places[*row]));
         let crc = counted.fold(crc32c::crc32c(BUCKET), |crc, row| crc32c::crc32c_append(crc, self.sums.row(row)));
-        // Behind the compaction every row counts.
+        // Every row after the compaction revision is hashed.
         self.sums.behind(crc, old..end)
     }
 
-    /// What wrote `key` at `revision`, if something did and the key was not deleted there.
+    /// The last put of `key` in `revision`, if there is one.
     #[must_use]
     pub fn written(&self, key: &Bytes, revision: i64) -> Option<&KeyValue> {
         let changes = self.changes.get(&revision)?;
@@ -139,13 +138,13 @@ impl Rows {
 /// The bucket whose rows are hashed.
 const BUCKET: &[u8] = b"key";
 
-/// The rows as they are stored, one behind the other, so that the hash over many of them need not be taken from all of their bytes each time.
+/// The concatenated raw rows with prefix CRCs, so that hashing many rows does not reread all their bytes each time.
 #[derive(Debug, Default)]
 struct Sums {
     bytes: Vec<u8>,
-    /// Where rows begin and end: zero, and the end of each.
+    /// Row boundaries in `bytes`: zero, then the end offset of each row.
     ends: Vec<usize>,
-    /// The hash up to each of these ends.
+    /// The CRC up to each boundary.
     crcs: Vec<u32>,
 }
 
@@ -166,7 +165,7 @@ impl Sums {
         &self.bytes[self.ends[row]..self.ends[row + 1]]
     }
 
-    /// The hash of something whose hash is `crc`, and of these rows behind it.
+    /// Extends `crc` with the given rows.
     fn behind(&self, crc: u32, rows: Range<usize>) -> u32 {
         let (before, bytes) = (self.crcs[rows.start], self.ends[rows.end] - self.ends[rows.start]);
         if bytes == 0 {
@@ -175,38 +174,40 @@ impl Sums {
         if crc == before {
             return self.crcs[rows.end];
         }
-        // A hash is linear: what two beginnings differ by, carried over the rows, is what their ends differ by.
+        // CRC is linear: the difference of two initial values, shifted over the rows, is the difference of the results.
         crc32c::crc32c_combine(crc ^ before, self.crcs[rows.end], bytes)
     }
 }
 
-/// Whether a set of kept rows holds the tombstones of its very revision: a compaction keeps them, a hash does not.
+/// Whether the set of rows kept at a revision includes that revision's tombstones. A compaction keeps them; a hash does
+/// not.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Kept {
-    /// Live keys alone.
+    /// Live keys only.
     Live,
-    /// And those that were deleted there.
+    /// Live keys, and keys deleted at that revision.
     LiveAndDeleted,
 }
 
-/// One row among the others of its key.
+/// A row's position in the history of its key.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Place {
     main: i64,
     is_tombstone: bool,
-    /// When the key changes next.
+    /// The revision of the key's next change.
     next: Option<i64>,
-    /// Whether its revision has deleted the key before.
+    /// Whether the same revision deleted the key earlier.
     is_rewritten: bool,
 }
 
 impl Place {
-    /// Whether a compaction leaves the row.
+    /// Whether the row survives a compaction at `compacted`.
     pub(super) fn is_left_by(&self, compacted: i64) -> bool {
         compacted < self.main || self.says_at(compacted, Kept::LiveAndDeleted)
     }
 
-    /// Whether it is the newest of its key at `revision` and says something there. Deletes of that very revision that are kept are so whatever the revision wrote afterwards.
+    /// Whether the row is the live version of its key at `revision`. If tombstones of that revision are kept, so are
+    /// the rows that the same revision wrote to the key after them.
     fn says_at(&self, revision: i64, kept: Kept) -> bool {
         let is_newest = self.main <= revision && self.next.is_none_or(|next| revision < next);
         let is_there = self.main == revision && kept == Kept::LiveAndDeleted;
@@ -214,7 +215,7 @@ impl Place {
     }
 }
 
-/// The rows of table `key`, in their order. No row is nobody's.
+/// Metadata for every row of the `key` bucket, in row order. Malformed rows get default values.
 pub(super) fn places(table: &Table) -> Vec<Place> {
     let mut newest: BTreeMap<Bytes, usize> = BTreeMap::new();
     let mut places: Vec<Place> = Vec::new();
@@ -232,7 +233,7 @@ pub(super) fn places(table: &Table) -> Vec<Place> {
     places
 }
 
-/// What a compaction leaves of table `key`.
+/// The rows of the `key` bucket that survive a compaction at `compacted`.
 #[must_use]
 pub fn left_by(table: &Table, compacted: i64) -> Table {
     let places = places(table);
@@ -254,7 +255,7 @@ fn parse(key: &[u8]) -> Option<(i64, i64, bool)> {
 mod tests {
     use super::*;
 
-    /// Revisions 2 to 13, of three keys: `a` is put by all but each fourth, which deletes it, and `b` and `c` by some.
+    /// Revisions 2 to 13 over three keys. Most revisions put `a`, and every fourth deletes it. Some put `b` or `c`.
     fn table() -> Table {
         let row = |main: i64, sub: i64, key: &'static [u8], is_tombstone: bool| {
             let mut place = [&main.to_be_bytes()[..], b"_", &sub.to_be_bytes()[..]].concat();
@@ -272,7 +273,7 @@ mod tests {
         (2..=13).flat_map(of).collect()
     }
 
-    /// The same hash, of what is left, row by row.
+    /// Reference implementation: hashes the surviving rows one at a time.
     fn hash_one_by_one(table: &Table, revision: i64, compacted: i64, kept: Kept) -> u32 {
         let all = places(table);
         let rows: Vec<_> = all.iter().zip(table).filter(|(place, _)| place.main <= revision).collect();

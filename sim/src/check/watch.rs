@@ -1,8 +1,13 @@
-//! What etcd promises a watcher, judged against the history that the log made.
+//! Checks etcd's watch guarantees against the history replayed from the Raft log.
 //!
-//! Ordered and unique: revisions only go up. Atomic: all of a revision at once. Reliable: no change between the first revision and the newest one told is missing. Resumable:
-//! a watcher that starts at a revision gets everything from there on. Bookmarkable: progress at a revision comes after everything up to it. Previous values are those of
-//! the revision before, filters drop what they name and nothing else, and nothing comes below the start.
+//! - Ordered and unique: revisions only increase.
+//! - Atomic: all events of a revision are delivered together.
+//! - Reliable: no event between the first revision and the newest delivered one is missing.
+//! - Resumable: a watcher that starts at a revision receives every event from there on.
+//! - Bookmarkable: a progress notification follows all events up to its revision.
+//!
+//! In addition, previous values are those of the preceding revision, filters drop only the event types that they name,
+//! and nothing is delivered below the start revision.
 
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::mvccpb::{Event, KeyValue};
@@ -16,10 +21,11 @@ use crate::record::{Watched, Watches};
 const PUT: i32 = 0;
 const DELETE: i32 = 1;
 
-/// Checks everything that every watcher saw. What lies below the last of `compactions` may be gone; `fragment_bytes` is where responses are cut, if that is known.
+/// Checks every response that any watcher received. History below the last of `compactions` may be gone.
+/// `fragment_bytes` is the fragmentation threshold, if known.
 ///
 /// # Errors
-/// The first broken promise.
+/// The first violation.
 pub fn check(
     watches: &Watches,
     rows: &Rows,
@@ -40,10 +46,11 @@ pub fn check(
     }
 }
 
-/// Pieces are as large as may be, and no larger: one with several changes stays below the limit, and the next change would have reached it.
+/// Checks that fragments are as large as allowed: one with several events stays below the limit, and adding the next
+/// event would have reached it.
 ///
 /// # Errors
-/// The first response that is cut elsewhere.
+/// The first response that is fragmented incorrectly.
 pub fn well_cut(watched: &Watched, limit: usize) -> Result<(), Violation> {
     let broken = |response: &pb::WatchResponse, what: &str| {
         let what =
@@ -70,13 +77,13 @@ pub fn well_cut(watched: &Watched, limit: usize) -> Result<(), Violation> {
     Ok(())
 }
 
-/// One watcher on one stream.
+/// Checks one watcher on one stream.
 struct Judge<'a> {
     watched: &'a Watched,
     compactions: &'a [i64],
-    /// Everything that it has to be told, in order.
+    /// The events that the watcher must still receive, in order.
     owed: std::iter::Peekable<Box<dyn Iterator<Item = Owed> + 'a>>,
-    /// Everything up to here was told.
+    /// The revision up to which all events were delivered.
     told: i64,
 }
 
@@ -86,13 +93,13 @@ impl<'a> Judge<'a> {
         Self { watched, compactions, owed: owed.peekable(), told: watched.first() - 1 }
     }
 
-    /// What is owed next, up to this revision.
+    /// The next expected event at or below `revision`. Skips events that compaction may have removed.
     fn next_upto(&mut self, revision: i64) -> Option<&Owed> {
         while self.owed.next_if(|owed| owed.may_be_gone && modified(&owed.event) <= revision).is_some() {}
         self.owed.peek().filter(|owed| modified(&owed.event) <= revision)
     }
 
-    /// The event that this one must be.
+    /// Consumes and returns the expected event that `event` must match.
     fn due(&mut self, event: &Event) -> Option<Event> {
         loop {
             let owed = self.owed.next()?;
@@ -107,18 +114,18 @@ impl<'a> Judge<'a> {
         let mut responses = self.watched.responses.iter();
         for response in &mut responses {
             if response.canceled && response.compact_revision == 0 {
-                // Its client gave it up.
+                // The client cancelled the watcher.
                 return self.nothing_more(responses);
             }
             if response.canceled {
                 if response.compact_revision <= self.told {
                     return Err(self.broken(response, "was told of a compaction that it does not need"));
                 }
-                // It goes on from there: what lies between would be lost.
+                // The client resumes from the reported revision, so a wrong one would lose the events in between.
                 if self.compactions.binary_search(&response.compact_revision).is_err() {
                     return Err(self.broken(response, "was told of a compaction that never was"));
                 }
-                // Its client gives it up then, which is confirmed.
+                // The client then cancels the watcher, and the server confirms that.
                 let is_confirmed = |response: &&pb::WatchResponse| response.canceled && response.compact_revision == 0;
                 responses.as_slice().first().filter(is_confirmed).and_then(|_| responses.next());
                 return self.nothing_more(responses);
@@ -134,12 +141,12 @@ impl<'a> Judge<'a> {
         Ok(())
     }
 
-    /// Who was told that it ended is told nothing more (etcd issue 22294).
+    /// A cancelled watcher must receive no further responses (etcd issue 22294).
     fn nothing_more(&self, mut responses: std::slice::Iter<'_, pb::WatchResponse>) -> Result<(), Violation> {
         responses.next().map_or(Ok(()), |response| Err(self.broken(response, "is told something after its end")))
     }
 
-    /// Progress: nothing up to it may be owed still, and it is not below the start.
+    /// Checks a progress notification: no event up to its revision is pending, and it is not below the start revision.
     fn progress(&mut self, response: &pb::WatchResponse, revision: i64) -> Result<(), Violation> {
         if revision < self.watched.request.start_revision {
             return Err(self.broken(response, "is told of progress below its start"));
@@ -174,7 +181,7 @@ impl<'a> Judge<'a> {
         Ok(())
     }
 
-    /// Whether an event is the one that is owed. A previous value may be gone with a compaction, and only so.
+    /// Whether `event` is the expected one. Its previous value may be missing only if it was compacted.
     fn is_like(&self, event: &Event, owed: &Event) -> bool {
         let is_compacted = self.compactions.last().is_some_and(|compacted| modified(owed) - 1 < *compacted);
         let same_prev = event.prev_kv == owed.prev_kv || event.prev_kv.is_none() && is_compacted;
@@ -196,13 +203,13 @@ fn modified(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
-/// An event, and whether a compaction of its very revision may have taken it away.
+/// An expected event, and whether a compaction at its own revision may have removed it.
 struct Owed {
     event: Event,
     may_be_gone: bool,
 }
 
-/// Everything from the first revision on that a watcher wants.
+/// All events that match the watcher, from its first revision on.
 fn owed<'a>(watched: &'a Watched, rows: &'a Rows, compactions: &'a [i64]) -> Box<dyn Iterator<Item = Owed> + 'a> {
     let request = &watched.request;
     let changes = rows.changes.range(watched.first()..);
@@ -214,7 +221,7 @@ fn owed<'a>(watched: &'a Watched, rows: &'a Rows, compactions: &'a [i64]) -> Box
                 (DELETE, KeyValue { key: key.clone(), mod_revision: revision, ..KeyValue::default() })
             }
         };
-        // The filters' numbers are those of the kinds.
+        // A filter has the same numeric value as the event type that it drops.
         if !is_in(&kv.key, &request.key, &request.range_end) || request.filters.contains(&kind) {
             return None;
         }
@@ -225,7 +232,8 @@ fn owed<'a>(watched: &'a Watched, rows: &'a Rows, compactions: &'a [i64]) -> Box
     }))
 }
 
-/// Whether the same revision changes the key again, and has not deleted it: such a change does not outlive a compaction there.
+/// Whether the same revision changes the key again without having deleted it. Such a change does not survive a
+/// compaction at that revision.
 fn is_overwritten(all: &[Change], place: usize) -> bool {
     let key = |change: &Change| match change {
         Change::Put(kv) => kv.key.clone(),

@@ -1,6 +1,7 @@
-//! Root: makes users and roles, switches authentication on, and changes who may do what for as long as there is trouble.
+//! The root client: creates users and roles, enables auth, and changes permissions throughout the fault phase.
 //!
-//! It insists on the first of these, and lets everything else come out as it may: what became of a change is in the log, and the oracle reads it there.
+//! It retries the initial setup until it gets a response, and ignores the outcome of later changes: the oracle reads
+//! their effect from the Raft log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ use crate::check::rights::model::ROOT;
 use crate::options::pick;
 use crate::users::UserOptions;
 
-/// The pause before something is tried again.
+/// The delay before a retry.
 const AGAIN: Duration = Duration::from_millis(100);
 
 /// The administrator of a run.
@@ -32,15 +33,15 @@ pub struct Administrator {
     options: UserOptions,
     keys: Keys,
     passwords: Passwords,
-    /// How many there were.
+    /// The number of passwords generated so far.
     passwords_made: u64,
-    /// By user, the one that is not known to be set yet.
+    /// Each user's newest password, until it is known to be set.
     unconfirmed: BTreeMap<String, String>,
     dice: Entropy,
     context: Arc<ClientContext>,
 }
 
-/// One request.
+/// An auth request.
 #[derive(Clone, Debug)]
 enum Change {
     Enable,
@@ -57,7 +58,7 @@ enum Change {
 }
 
 impl Administrator {
-    /// The administrator, who has these `passwords` to give.
+    /// Creates the administrator, which publishes the passwords that it sets in `passwords`.
     #[must_use]
     pub fn new(users: &UserOptions, passwords: Passwords, context: &Arc<ClientContext>) -> Self {
         Self {
@@ -72,7 +73,7 @@ impl Administrator {
         }
     }
 
-    /// Works until it is told to end, or everything is healed.
+    /// Runs until the fault phase is over or the run is finishing.
     pub async fn run(mut self) {
         let rests = Duration::from_secs(self.context.options.trouble_seconds);
         let began = Instant::now();
@@ -90,13 +91,13 @@ impl Administrator {
             tokio::time::sleep(Duration::from_millis(pause)).await;
             self.meddle(&mut granted).await;
         }
-        // In the end everybody is asked who it is.
+        // Always finish with auth enabled.
         while !self.ask(&Change::Enable).await && !self.context.finish.is_near() {
             tokio::time::sleep(AGAIN).await;
         }
     }
 
-    /// Everything up to the switch.
+    /// The initial changes, ending with enabling auth.
     fn beginning(&mut self) -> Vec<Change> {
         let mut changes = vec![self.add_user(ROOT.to_owned()), Change::GrantRole(ROOT.to_owned(), ROOT.to_owned())];
         for role in 0..self.options.roles {
@@ -115,7 +116,7 @@ impl Administrator {
         changes
     }
 
-    /// Some change.
+    /// Makes a random auth change.
     async fn meddle(&mut self, granted: &mut Vec<(String, Permission)>) {
         let (user, role) = (self.user(), self.role());
         let change = match self.dice.draw(0, 99) {
@@ -146,7 +147,7 @@ impl Administrator {
         self.ask(&change).await;
     }
 
-    /// Somebody goes, and another one comes under the same name.
+    /// Deletes a user and creates another with the same name.
     async fn replace_user(&mut self, user: String) {
         self.ask(&Change::DeleteUser(user.clone())).await;
         tokio::time::sleep(Duration::from_millis(self.dice.draw(0, 1_000))).await;
@@ -155,7 +156,7 @@ impl Administrator {
         self.ask(&Change::GrantRole(user, role)).await;
     }
 
-    /// The same of a role, which nobody has afterwards.
+    /// Deletes and recreates a role. Its previous holders lose it.
     async fn replace_role(&mut self, role: String) {
         self.ask(&Change::DeleteRole(role.clone())).await;
         let (user, permission) = (self.user(), self.permission());
@@ -179,7 +180,8 @@ impl Administrator {
         Change::AddUser(user, password)
     }
 
-    /// A new password, which clients may try from now on. Not before the last one is set: else an outage would leave clients a dozen to try, one login after the other.
+    /// Returns a password that clients may try from now on. A new one is generated only once the previous one is
+    /// confirmed. Otherwise an outage would leave clients with a dozen passwords to try, one login at a time.
     fn password(&mut self, user: &str) -> String {
         if let Some(password) = self.unconfirmed.get(user) {
             return password.clone();
@@ -191,7 +193,7 @@ impl Administrator {
         password
     }
 
-    /// A key, some keys, those from one on, or all.
+    /// A permission on one key, a range, an open-ended range or all keys.
     fn permission(&mut self) -> Permission {
         let (key, other) = (self.keys.draw(&mut self.dice), self.keys.draw(&mut self.dice));
         let (key, range_end) = match self.dice.draw(0, 9) {
@@ -205,7 +207,7 @@ impl Administrator {
         Permission { perm_type: kind.into(), key, range_end }
     }
 
-    /// Asks for a change. Whether it is answered, by a refusal maybe.
+    /// Sends a change. Returns whether it got a definite response, which may be a rejection.
     async fn ask(&mut self, change: &Change) -> bool {
         let answered = tokio::time::timeout(PATIENCE, self.send(change)).await;
         if let (Ok(Ok(())), Change::AddUser(user, _) | Change::NewPassword(user, _)) = (&answered, change) {

@@ -1,4 +1,4 @@
-//! What everybody in a run is given: its options, the ways to its members, and the records of what clients are told. The oracles read the same records.
+//! State shared by all clients of a run: options, endpoints, and the records of responses that the oracles check.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -16,33 +16,32 @@ use crate::world::World;
 
 /// The context of all clients of a run.
 pub struct ClientContext {
-    /// What the run is.
     pub options: Options,
-    /// Where everybody writes what happens.
     pub trace: Trace,
-    /// What was asked about keys, and answered.
+    /// The history of KV requests and responses.
     pub recorder: Recorder,
-    /// What watchers were told.
+    /// The responses that watchers received.
     pub watches: Watches,
-    /// What was done with leases, and told of them.
+    /// The history of lease operations and their results.
     pub leases: LeaseRecorder,
-    /// The snapshots that were taken.
+    /// The snapshots that clients downloaded.
     pub snapshots: TakenSnapshots,
-    /// When everybody ends.
+    /// Tells clients when to stop.
     pub finish: Finish,
     endpoints: Endpoints,
 }
 
-/// The end of a run, for clients. (Flags and no channel: tokio's `watch` wakes its receivers in an order of its own.)
+/// The shutdown signal for clients. Uses atomics because tokio's `watch` channel wakes its receivers in an order that
+/// the simulation does not control.
 #[derive(Default)]
 pub struct Finish {
     is_near: AtomicBool,
-    /// Zero as long as somebody may still write.
+    /// The final revision. Zero while clients may still write.
     revision: AtomicI64,
 }
 
 impl ClientContext {
-    /// For clients of these members, of which there is at least one.
+    /// Creates the context for clients of `members`, which must not be empty.
     #[must_use]
     pub fn new(options: &Options, members: &[World], trace: &Trace, recorder: &Recorder) -> Arc<Self> {
         let doors = members.iter().map(|member| member.ways().door.clone()).collect();
@@ -60,31 +59,32 @@ impl ClientContext {
         })
     }
 
-    /// What the dice of the client with this number are seeded with.
+    /// The RNG seed of the given client.
     #[must_use]
     pub fn seed_of(&self, client: u64) -> u64 {
         self.options.seed.wrapping_add(client.wrapping_mul(0x9e37_79b9_7f4a_7c15))
     }
 
-    /// The way to the members of somebody who may do everything.
+    /// A link with unrestricted permissions.
     #[must_use]
     pub fn link(&self) -> Link {
         self.endpoints.link(self.options.kind)
     }
 
-    /// The way of the client with this number, who may be a user with few rights.
+    /// A link for the given client, which may be a user with limited permissions.
     #[must_use]
     pub fn link_of(&self, client: u64) -> Link {
         self.endpoints.link_of(client, self.options.kind)
     }
 
-    /// Who there is, if authentication is on.
+    /// The run's users, if it uses authentication.
     #[must_use]
     pub const fn users(&self) -> Option<&Users> {
         self.endpoints.users.as_ref()
     }
 
-    /// How an operation ended with this error. Where members have a quota, who is told that there is no room may have written all the same.
+    /// Maps an error to an operation's outcome. With a backend quota, a write that fails with "no space" may still have
+    /// been applied.
     pub(super) fn failed(&self, status: &Status) -> Outcome {
         match failed(status) {
             Outcome::Refused(text) if self.options.member.quota_bytes > 0 && text == NO_SPACE => {
@@ -96,22 +96,21 @@ impl ClientContext {
 }
 
 impl Finish {
-    /// Nobody begins anything any more.
+    /// Tells clients not to start new operations.
     pub fn begin(&self) {
         self.is_near.store(true, Ordering::Relaxed);
     }
 
-    /// Whether that is so.
     pub fn is_near(&self) -> bool {
         self.is_near.load(Ordering::Relaxed)
     }
 
-    /// Nothing is written after `revision` any more: who watches and has seen everything up to it may end.
+    /// Declares that nothing is written after `revision`. A watcher may stop once it has received all events up to it.
     pub fn at(&self, revision: i64) {
         self.revision.store(revision.max(1), Ordering::Relaxed);
     }
 
-    /// The newest revision, once nothing is written any more.
+    /// The newest revision, once all writes have stopped.
     pub fn revision(&self) -> Option<i64> {
         Some(self.revision.load(Ordering::Relaxed)).filter(|revision| *revision > 0)
     }

@@ -1,7 +1,7 @@
-//! As whom a client asks: as nobody, by the name in its certificate, or as a user who gets a token for a password.
+//! Client identities: anonymous, a certificate's common name, or a user who logs in with a password to get a token.
 //!
-//! What etcd's own client does about tokens, a [`Link`](super::link::Link) does for all clients here: it asks for one when a member wants to know who it is or does not know the token,
-//! and asks again when users or roles changed while its request was on its way.
+//! A [`Link`](super::link::Link) handles tokens as etcd's client does. It logs in when a member requires a user name or
+//! rejects the token, and retries when users or roles changed while the request was in flight.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,26 +13,26 @@ use tonic::{Request, Status};
 use crate::check::rights::OUTDATED;
 use crate::check::rights::model::ROOT;
 
-/// How a member says that it has to know who asks.
+/// The error for a request that carries no user.
 const NAMELESS: &str = "etcdserver: user name is empty";
-/// How it says that it does not know the token.
+/// The error for a token that the member does not know.
 const UNKNOWN_TOKEN: &str = "etcdserver: invalid auth token";
-/// The pause before a request that was overtaken by a change is sent again.
+/// The delay before retrying a request that raced with an auth change.
 pub(super) const AGAIN: Duration = Duration::from_millis(1);
 
-/// Who a client is.
+/// How a client authenticates.
 #[derive(Clone, Debug, Default)]
 pub enum Identity {
-    /// Nobody wants to know.
+    /// No credentials.
     #[default]
     Nobody,
-    /// Whoever its certificate names.
+    /// The common name of a client certificate.
     Certified(Arc<str>),
     /// A user with a password.
     User(Arc<Login>),
 }
 
-/// A user, and the token that its client has.
+/// A user and its client's current token.
 #[derive(Debug)]
 pub struct Login {
     pub(super) user: String,
@@ -40,37 +40,38 @@ pub struct Login {
     token: Mutex<Option<String>>,
 }
 
-/// All passwords that users were ever given, the newest last: which of them counts is not certain while changes get lost, or come late. Clones share them.
+/// Every password ever assigned to each user, newest last. The current one is uncertain while changes can be lost or
+/// delayed. Clones share state.
 #[derive(Clone, Debug, Default)]
 pub struct Passwords {
     known: Arc<Mutex<BTreeMap<String, Vec<String>>>>,
 }
 
-/// What to do about a refusal.
+/// How to recover from an auth error.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Remedy {
-    /// Nothing helps.
+    /// Not recoverable.
     None,
-    /// To ask again.
+    /// Retry the request.
     Again,
-    /// To get a new token before.
+    /// Get a new token, then retry.
     Token,
 }
 
 impl Identity {
-    /// The administrator, by certificate: whose streams no lost token ends.
+    /// Root, authenticated by certificate so that a lost token cannot end its streams.
     #[must_use]
     pub fn root() -> Self {
         Self::Certified(ROOT.into())
     }
 
-    /// This user, who has no token yet.
+    /// A user that has no token yet.
     #[must_use]
     pub fn user(user: String, passwords: Passwords) -> Self {
         Self::User(Arc::new(Login { user, passwords, token: Mutex::new(None) }))
     }
 
-    /// A request of this client.
+    /// Wraps `message` in a request that carries this client's credentials.
     pub(super) fn sign<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         match self {
@@ -87,10 +88,10 @@ impl Identity {
         request
     }
 
-    /// What helps against a refusal.
+    /// How to recover from this error.
     pub(super) fn remedy(&self, status: &Status) -> Remedy {
         match (self, status.message()) {
-            // Authentication may have been switched on while the request was on its way.
+            // Auth may have been enabled while the request was in flight.
             (Self::Certified(_) | Self::User(_), OUTDATED) | (Self::Certified(_), NAMELESS) => Remedy::Again,
             (Self::User(_), NAMELESS | UNKNOWN_TOKEN) => Remedy::Token,
             _ => Remedy::None,
@@ -99,17 +100,17 @@ impl Identity {
 }
 
 impl Login {
-    /// The passwords to try, the newest first.
+    /// The passwords to try, newest first.
     pub(super) fn passwords(&self) -> Vec<String> {
         self.passwords.lock().get(&self.user).map_or_else(Vec::new, |known| known.iter().rev().cloned().collect())
     }
 
-    /// What it shows from now on.
+    /// Sets the token to send with later requests.
     pub(super) fn keep(&self, token: Option<String>) {
         *self.token() = token;
     }
 
-    /// The entry of the log that gave the token: the one behind the number at its end.
+    /// The index of the Raft log entry that issued the token: the token's numeric suffix plus one.
     pub(super) fn given_at(&self) -> Option<u64> {
         let token = self.token();
         token.as_ref().and_then(|token| token.rsplit_once('.')?.1.parse::<u64>().ok()).map(|before| before + 1)
@@ -121,7 +122,7 @@ impl Login {
 }
 
 impl Passwords {
-    /// A user may have this one from now on.
+    /// Records a password that the user may have from now on.
     pub fn add(&self, user: &str, password: String) {
         self.lock().entry(user.to_owned()).or_default().push(password);
     }

@@ -1,4 +1,5 @@
-//! Requests that are turned away whatever the store holds, and comparisons that hardly anybody makes: what is lawful is for the oracles to say.
+//! Generates requests that are invalid whatever the store contains, and unusual compares. The oracles decide which
+//! responses are correct.
 
 use bytes::Bytes;
 use detcd_io::entropy::Entropy;
@@ -9,10 +10,10 @@ use pb::request_op::Request;
 use crate::options::pick;
 use crate::record::Ask;
 
-/// A number that no enumeration has.
+/// An out-of-range value for every protobuf enum.
 const UNKNOWN: i32 = 9;
 
-/// A request about `key`, or about none, that would write `value`.
+/// A random request on `key` or on the empty key. Its puts write `value`.
 pub(super) fn draw(dice: &mut Entropy, key: Bytes, value: Bytes) -> Ask {
     let put = pb::PutRequest { key: key.clone(), value, ..pb::PutRequest::default() };
     let range = pb::RangeRequest { key: key.clone(), ..pb::RangeRequest::default() };
@@ -58,7 +59,7 @@ fn txn(requests: Vec<Request>) -> Ask {
     Ask::Txn(pb::TxnRequest { success, ..pb::TxnRequest::default() })
 }
 
-/// By the lease, by what is not what is given, or by what nobody knows.
+/// A compare on the lease, on a target that does not match the given value, or with an invalid enum value.
 fn compare(dice: &mut Entropy, key: Bytes) -> pb::Compare {
     let given = pick(dice, &[TargetUnionKind::Lease, TargetUnionKind::Version]);
     let number = pick(dice, &[0, 0, 1]);

@@ -1,40 +1,41 @@
-//! Which keys clients share: few, so that they meet – or, in some runs, thousands, so that what goes by the number of keys is used: a key index of
-//! many leaves, ranges and deletes that take more than one turn.
+//! The keyspace that clients share.
+//!
+//! Usually it has few keys, so that operations conflict. Some runs use thousands, to exercise code that depends on the
+//! key count: a key index with many leaves, and ranges and deletes that take more than one batch.
 
 use bytes::Bytes;
 use detcd_io::entropy::Entropy;
 
 use crate::options::{Load, MemberOptions, Options, Steps, pick};
 
-/// The mean of milliseconds between two defragmentations or snapshots of many keys.
+/// Mean interval between defragmentations or snapshots with a large keyspace, in milliseconds.
 const UPKEEP_MILLIS: u64 = 15_000;
 
-/// Rows that a sweep of many removes at least between two pauses: two sweeps of all that a run writes take less than a client waits.
+/// Minimum rows per compaction sweep batch with a large keyspace. Two sweeps of everything that a run writes then
+/// finish within a client's timeout.
 const SWEEP_ROWS_MIN: u64 = 100;
-/// Keys that a command looks at between two looks at others, at least.
+/// Minimum number of keys that a command processes before it yields.
 const APPLY_KEYS_MIN: usize = 30;
 
-/// Thousands of keys.
+/// Options for a run with thousands of keys.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Crowd {
-    /// In a thousand operations, how many are about many keys.
+    /// Operations that touch many keys, per thousand.
     pub share: u64,
-    /// How many neighbours one transaction writes at most. Reads and deletes take ten times as many.
+    /// Maximum number of adjacent keys that one transaction writes. Reads and deletes cover ten times as many.
     pub puts_max: u64,
-    /// How much longer than their number keys are at most, in bytes.
+    /// Maximum padding after a key's number, in bytes.
     pub padding_max: u64,
 }
 
 /// The keys that all clients of a run share.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Keys {
-    /// How many there are.
     pub count: u64,
     padding_max: Option<u64>,
 }
 
 impl Keys {
-    /// Those of a load.
     #[must_use]
     pub fn of(load: &Load) -> Self {
         Self { count: load.keys, padding_max: load.crowd.map(|crowd| crowd.padding_max) }
@@ -44,33 +45,33 @@ impl Keys {
     #[must_use]
     pub fn name(&self, number: u64) -> Bytes {
         let Some(padding_max) = self.padding_max else { return short_name(number) };
-        // Lengths lie as if by chance, and are the same for everybody.
+        // The padding length is pseudo-random, but the same for all clients.
         let padding = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
         let padding = usize::try_from(padding % (padding_max + 1)).unwrap_or(0);
         Bytes::from(format!("k{number:04}{:-<padding$}", ""))
     }
 
-    /// Any of them.
+    /// A random key.
     pub fn draw(&self, dice: &mut Entropy) -> Bytes {
         let number = dice.draw(0, self.count - 1);
         self.name(number)
     }
 
-    /// The key of a crowd that comes so many places after this one.
+    /// The key `places` positions after `key`. Only for a large keyspace.
     #[must_use]
     pub fn after(&self, key: &Bytes, places: u64) -> Bytes {
         let number = std::str::from_utf8(&key[1..5]).ok().and_then(|digits| digits.parse::<u64>().ok());
         self.name(number.expect("keys of a crowd begin with four digits") + places)
     }
 
-    /// Neighbours, at most so many: the number of the first, and how many.
+    /// A random run of at most `most` adjacent keys: the number of the first, and the count.
     pub fn neighbours(&self, dice: &mut Entropy, most: u64) -> (u64, u64) {
         let count = dice.draw(1, most.min(self.count));
         (dice.draw(0, self.count - count), count)
     }
 }
 
-/// The names of few keys, made once: a client asks for several per operation.
+/// Precomputed names for a small keyspace, because a client needs several per operation.
 static SHORT_NAMES: [[u8; 3]; 100] = {
     let (mut names, mut number) = ([*b"k00"; 100], 0u8);
     while number < 100 {
@@ -86,7 +87,7 @@ fn short_name(number: u64) -> Bytes {
 }
 
 impl Crowd {
-    /// What a member does by rows, with a pause after some, ends within a run.
+    /// Raises the member's batch sizes so that work that pauses between batches finishes within a run.
     pub fn bear(member: &mut MemberOptions) {
         let steps = &mut member.steps;
         steps.sweep_rows = steps.sweep_rows.max(SWEEP_ROWS_MIN);
@@ -94,7 +95,7 @@ impl Crowd {
         steps.apply_keys = steps.apply_keys.max(APPLY_KEYS_MIN);
     }
 
-    /// Makes a run one of many keys.
+    /// Switches a run to a large keyspace.
     pub fn draw(options: &mut Options, dice: &mut Entropy) {
         options.load.keys = pick(dice, &[600, 2_000, 6_000]);
         options.load.crowd = Some(Self {
@@ -102,12 +103,12 @@ impl Crowd {
             puts_max: pick(dice, &[30, 120]),
             padding_max: pick(dice, &[0, 0, 40, 600]),
         });
-        // Each would take half of the keys away.
+        // Each rewrite would delete half of the keys.
         options.load.rewrites = 0;
-        // The oracles go through all rows for each.
+        // The oracles scan all rows for each compaction.
         options.load.weights.compact = options.load.weights.compact.min(1);
         options.load.upkeep_millis = if options.load.upkeep_millis > 0 { UPKEEP_MILLIS } else { 0 };
-        // A large index is where rows that come by the handful are worked in one by one.
+        // Rows that arrive in small batches are inserted one at a time only when the index is large.
         options.member.steps.gathered_rows = pick(dice, &[Steps::USUAL.gathered_rows, 3]);
         Self::bear(&mut options.member);
         let limits = &mut options.watch.limits;

@@ -1,4 +1,5 @@
-//! Clients that hold leases: one each at a time, renewed well before its end, or at its very end, or not at all, with keys that the others write, too.
+//! Clients that hold one lease at a time and renew it early, right at expiry, or never. They attach keys that other
+//! clients also write.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,7 @@ use crate::options::{chance, pick};
 use crate::record::{Answer, Ask, Outcome};
 use crate::timeline::TraceEvent;
 
-/// The first number of such a client.
+/// The ID of the first lease client.
 pub const FIRST: u64 = 100;
 
 type Header = Option<pb::ResponseHeader>;
@@ -26,17 +27,17 @@ type Header = Option<pb::ResponseHeader>;
 /// How a client treats its lease.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Habit {
-    /// Renews it at a third of its time.
+    /// Renews the lease every third of its TTL.
     Holds,
-    /// Renews it within moments of its end, before or after.
+    /// Renews the lease just before or just after it expires.
     Edges,
-    /// Leaves it alone.
+    /// Lets the lease expire.
     Leaves,
-    /// Ends it.
+    /// Revokes the lease.
     Revokes,
 }
 
-/// One client.
+/// A client that holds leases.
 pub struct Holder {
     id: u64,
     link: Link,
@@ -49,7 +50,6 @@ pub struct Holder {
 }
 
 impl Holder {
-    /// Client `id` of a run.
     #[must_use]
     pub fn new(id: u64, context: &Arc<ClientContext>) -> Self {
         Self {
@@ -63,7 +63,7 @@ impl Holder {
         }
     }
 
-    /// Holds one lease after the other until it is told to end.
+    /// Holds one lease after another until shutdown.
     pub async fn run(mut self) {
         let mut count = 0;
         while !self.context.finish.is_near() {
@@ -90,7 +90,7 @@ impl Holder {
         if granted == Saw::Done {
             self.treat(id, habit, millis).await;
         }
-        // It has to go in the end, and be there until then.
+        // Polls until the lease is gone. It must disappear eventually, and exist until then.
         for _ in 0..200 {
             let pause = self.dice.draw(50, 500);
             tokio::time::sleep(Duration::from_millis(pause)).await;
@@ -204,7 +204,7 @@ impl Holder {
                 let mut ids: Vec<i64> = response.leases.iter().map(|lease| lease.id).collect();
                 ids.sort_unstable();
                 assert!(ids.is_sorted_by(|left, right| left < right), "each lease is listed once");
-                // A member lists what it knows, and may be behind others.
+                // A member lists leases from its local state, which may lag behind other members.
                 match ids.binary_search(&id) {
                     _ if self.link.places() > 1 => Saw::Unknown,
                     Ok(_) => Saw::Done,
@@ -219,7 +219,7 @@ impl Holder {
         self.keys.draw(&mut self.dice)
     }
 
-    /// Writes a key, which is an operation like any other, too.
+    /// Puts a key, and also records the put in the KV history.
     async fn put(&mut self, key: Bytes, lease: i64) -> Saw {
         self.values += 1;
         let value = Bytes::from(format!("{}:{};", self.id, self.values));

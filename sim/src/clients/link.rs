@@ -1,6 +1,8 @@
-//! How a client reaches the member, or one of several: over madsim-tonic in whole-server runs, through the [`LocalClient`] in engine runs.
+//! Connects a client to the members: over madsim-tonic in full-server runs, and through the [`LocalClient`] in engine
+//! runs.
 //!
-//! madsim passes Rust values and not bytes, so over the simulated network every message is encoded and decoded here, in both directions. Behind the door nothing is.
+//! madsim passes Rust values, not bytes, so every message on the simulated network is encoded and decoded here, in both
+//! directions. In-process calls skip that step.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -35,37 +37,37 @@ use crate::read_gate::{GATE, ReadGates};
 use crate::users::Users;
 use crate::world::address;
 
-/// Every way to the member, or the members, of a run. Clones share it.
+/// The endpoints of all members of a run. Clones share state.
 #[derive(Clone, Default)]
 pub struct Endpoints {
-    /// Past the network.
+    /// In-process client of the first member.
     pub door: LocalClient,
-    /// Past the network to the other members of a cluster.
+    /// In-process clients of the other members of a cluster.
     others: Vec<LocalClient>,
-    /// What makes simulated watch streams slow.
+    /// Flow control that slows down simulated watch streams.
     pub gates: ReadGates,
-    /// How many links there are.
+    /// The number of links created so far.
     links: Arc<AtomicUsize>,
-    /// Who there is, if authentication is on.
+    /// The run's users, if it uses authentication.
     pub users: Option<Users>,
 }
 
 impl Endpoints {
-    /// The ways to all members of a cluster, of which there is at least one.
+    /// Endpoints for all members of a cluster. `doors` must not be empty.
     #[must_use]
     pub fn to_all(mut doors: Vec<LocalClient>, gates: ReadGates) -> Self {
         let door = doors.remove(0);
         Self { door, others: doors, gates, ..Self::default() }
     }
 
-    /// The link of a client of the load, which may be a user with few rights.
+    /// A link for a workload client, which may be a user with limited permissions.
     #[must_use]
     pub fn link_of(&self, client: u64, kind: Kind) -> Link {
         let identity = self.users.as_ref().map_or(Identity::Nobody, |users| users.identity_of(client));
         self.link(kind).known_as(identity)
     }
 
-    /// The link of one client in a run of this kind. It may do everything.
+    /// A link with unrestricted permissions, for a run of this kind.
     #[must_use]
     pub fn link(&self, kind: Kind) -> Link {
         let identity = if self.users.is_some() { Identity::root() } else { Identity::Nobody };
@@ -84,26 +86,26 @@ impl Endpoints {
     }
 }
 
-/// One client's way to the member.
+/// One client's connection to the members.
 #[derive(Clone)]
 pub enum Link {
-    /// The generated clients.
+    /// Generated gRPC clients over the simulated network.
     Network(Round<Channel>, ReadGates),
-    /// The services themselves.
+    /// Direct calls to the services.
     Doors(Round<LocalClient>),
 }
 
-/// The ways to all members, and the one that a client goes now. Whoever gets no answer, or an error, goes to the next member. Clones make rounds of their own.
+/// The endpoints of all members, and the one that the client currently uses. After an error or a timeout the client
+/// fails over to the next member. Clones rotate independently.
 pub struct Round<W> {
     ways: Vec<W>,
     at: AtomicUsize,
-    /// Where the last visit was.
+    /// Index of the member that the last request went to.
     visited: AtomicUsize,
-    /// As whom the client asks.
     identity: Identity,
 }
 
-/// A visit at a member. Its end moves the client on, unless it was good.
+/// A request in flight. Dropping it advances to the next member, unless the request succeeded.
 struct Visit<'a, W> {
     round: &'a Round<W>,
     was_good: bool,
@@ -145,23 +147,23 @@ impl<W> Drop for Visit<'_, W> {
     }
 }
 
-/// How a member says that everybody is let in.
+/// The error for a login while auth is disabled.
 const NOT_ENABLED: &str = "etcdserver: authentication is not enabled";
-/// How the simulated gRPC says that a connection was refused.
+/// The simulated gRPC error for a refused connection.
 const NOT_CONNECTED: &str = "transport error";
 
-/// Whether a member refused what another one may do: it is not there, or it is a learner.
+/// Whether another member may serve the request, because this one is unreachable or a learner.
 pub(crate) fn is_elsewhere(status: &Status) -> bool {
     let text = status.message();
     text == NOT_CONNECTED || text.contains("connection refused") || text.contains("rpc not supported for learner")
 }
 
-/// A message, by way of its bytes.
+/// Round-trips a message through its protobuf encoding.
 fn wire<T: Message + Default>(message: &T) -> Result<T, Status> {
     T::decode(message.encode_to_vec().as_slice()).map_err(|error| Status::data_loss(error.to_string()))
 }
 
-/// Visits the member, or, where nobody is or nobody may answer, the next one.
+/// Calls the current member, and fails over to the next one if it is unreachable or a learner.
 macro_rules! somewhere {
     ($round:expr, $visiting:expr) => {{
         let mut others = $round.ways.len() - 1;
@@ -174,13 +176,13 @@ macro_rules! somewhere {
     }};
 }
 
-/// Asks a member for a method with one request and one response.
+/// Calls a unary method on a member.
 macro_rules! ask {
     ($link:expr, $name:ident, $client:ident, $service:ident, $request:expr) => {
         match $link {
             Self::Network(channels, _) => somewhere!(channels, async |channel: &Channel| {
                 let mut client = $client::new(channel.clone());
-                // Boxed, or every call through a door would be as large as this one.
+                // Boxed, or the future of every in-process call would be as large as this one.
                 wire(Box::pin(client.$name(channels.identity.sign(wire($request)?))).await?.get_ref())
             }),
             Self::Doors(doors) => somewhere!(doors, {
@@ -193,7 +195,7 @@ macro_rules! ask {
     };
 }
 
-/// Asks until the answer is not that the client has to say anew who it is.
+/// Retries a call after recoverable auth errors, logging in again if needed.
 macro_rules! known {
     ($link:expr, $asking:expr) => {
         loop {
@@ -205,13 +207,13 @@ macro_rules! known {
     };
 }
 
-/// Methods with one request and one response.
+/// Defines unary RPC methods.
 macro_rules! unary {
     ($($name:ident: $client:ident, $service:ident, $request:ident -> $response:ident;)*) => {$(
         #[doc = concat!("`", stringify!($name), "`.")]
         ///
         /// # Errors
-        /// The member's own, or it cannot be reached.
+        /// The member returns an error or is unreachable.
         pub async fn $name(&self, request: &pb::$request) -> Result<pb::$response, Status> {
             known!(self, ask!(self, $name, $client, $service, request))
         }
@@ -251,23 +253,23 @@ impl Link {
         role_revoke_permission: AuthClient, auth, AuthRoleRevokePermissionRequest -> AuthRoleRevokePermissionResponse;
     }
 
-    /// `lock`.
+    /// Calls the `Lock` RPC.
     ///
     /// # Errors
-    /// The member's own, or it cannot be reached.
+    /// The member returns an error or is unreachable.
     pub async fn lock(&self, request: &LockRequest) -> Result<LockResponse, Status> {
         known!(self, ask!(self, lock, LockClient, lock, request))
     }
 
-    /// `unlock`.
+    /// Calls the `Unlock` RPC.
     ///
     /// # Errors
-    /// The member's own, or it cannot be reached.
+    /// The member returns an error or is unreachable.
     pub async fn unlock(&self, request: &UnlockRequest) -> Result<UnlockResponse, Status> {
         known!(self, ask!(self, unlock, LockClient, lock, request))
     }
 
-    /// The same way for somebody else.
+    /// Replaces the link's identity.
     #[must_use]
     pub fn known_as(mut self, identity: Identity) -> Self {
         match &mut self {
@@ -277,7 +279,7 @@ impl Link {
         self
     }
 
-    /// The entry of the log that gave the client's token, if it has one.
+    /// The index of the Raft log entry that issued the client's token, if it has one.
     #[must_use]
     pub fn token(&self) -> Option<u64> {
         if let Identity::User(login) = self.identity() { login.given_at() } else { None }
@@ -290,10 +292,11 @@ impl Link {
         }
     }
 
-    /// Says who the client is after a refusal for want of that, or waits a moment after one that only a change has caused.
+    /// Prepares a retry after an auth error: logs in if a token is needed, or waits briefly if the request only raced
+    /// with an auth change.
     ///
     /// # Errors
-    /// It is not let in, or nobody answers.
+    /// Authentication fails, or no member responds.
     pub(super) async fn introduce(&self, refused: &Status) -> Result<(), Status> {
         match (self.identity().remedy(refused), self.identity()) {
             (Remedy::Token, Identity::User(login)) => Box::pin(self.log_in(login)).await,
@@ -305,7 +308,7 @@ impl Link {
     }
 
     async fn log_in(&self, login: &Login) -> Result<(), Status> {
-        // Who asks with a token that is not known is refused for that.
+        // Clear the token first: a request with an invalid token is rejected.
         login.keep(None);
         for password in login.passwords() {
             let request = pb::AuthenticateRequest { name: login.user.clone(), password };
@@ -322,7 +325,6 @@ impl Link {
         Err(Status::invalid_argument(NOT_LET_IN))
     }
 
-    /// How many members there are.
     #[must_use]
     pub const fn places(&self) -> usize {
         match self {
@@ -331,7 +333,7 @@ impl Link {
         }
     }
 
-    /// Goes to the member at `place` next.
+    /// Sends the next request to the member at `place`.
     pub fn go_to(&self, place: usize) {
         match self {
             Self::Network(channels, _) => channels.at.store(place, Ordering::Relaxed),
@@ -339,7 +341,7 @@ impl Link {
         }
     }
 
-    /// The place of the member that was asked last.
+    /// The index of the member that the last request went to.
     #[must_use]
     pub fn place(&self) -> usize {
         match self {
@@ -348,10 +350,10 @@ impl Link {
         }
     }
 
-    /// A range, chunk by chunk.
+    /// Opens a stream of range chunks.
     ///
     /// # Errors
-    /// The member's own, or it cannot be reached.
+    /// The member returns an error or is unreachable.
     pub async fn range_stream(&self, request: &pb::RangeRequest) -> Result<Streaming<pb::RangeStreamResponse>, Status> {
         known!(self, self.open_range_stream(request).await)
     }
@@ -382,10 +384,10 @@ impl Link {
         }
     }
 
-    /// A snapshot, piece by piece.
+    /// Opens a stream of snapshot chunks.
     ///
     /// # Errors
-    /// The member's own, or it cannot be reached.
+    /// The member returns an error or is unreachable.
     pub async fn snapshot(&self, request: &pb::SnapshotRequest) -> Result<Streaming<pb::SnapshotResponse>, Status> {
         match self {
             Self::Network(channels, _) => {
@@ -408,10 +410,10 @@ impl Link {
         }
     }
 
-    /// One renewal over a stream of its own. `None`: the stream ended without an answer.
+    /// Sends one keep-alive on a new stream. Returns `None` if the stream ends without a response.
     ///
     /// # Errors
-    /// The member's own, or it cannot be reached.
+    /// The member returns an error or is unreachable.
     pub async fn renew(
         &self,
         request: pb::LeaseKeepAliveRequest,
@@ -443,14 +445,14 @@ impl Link {
         }
     }
 
-    /// A watch stream, of which so many messages may wait for the client.
+    /// Opens a watch stream that buffers up to `appetite` messages for the client.
     ///
     /// # Errors
-    /// The member's own, or it cannot be reached.
+    /// The member returns an error or is unreachable.
     pub async fn watch(&self, requests: mpsc::Receiver<pb::WatchRequest>, appetite: u64) -> Result<Watching, Status> {
         match self {
             Self::Network(channels, gates) => {
-                // A stream that ended, or that its client had enough of, is followed by one of another member.
+                // Each new stream goes to the next member, whether the last one ended or the client closed it.
                 channels.move_on();
                 let gate = gates.open(appetite);
                 let requests = ReceiverStream::new(requests).filter_map(|request| wire(&request).ok());
@@ -472,26 +474,24 @@ impl Link {
     }
 }
 
-/// A watch stream, as its client reads it.
+/// The client side of a watch stream.
 pub enum Watching {
-    /// Over the network, through a gate.
+    /// Over the network, throttled by a read gate.
     Network {
-        /// What the member says.
         responses: Streaming<pb::WatchResponse>,
-        /// All gates.
         gates: ReadGates,
-        /// This stream's.
+        /// The number of this stream's gate.
         gate: u64,
     },
-    /// Through the door.
+    /// In-process.
     Door(Fetched<pb::WatchResponse>),
 }
 
 impl Watching {
-    /// The next message. `None`: there is no other.
+    /// The next message, or `None` at the end of the stream.
     ///
     /// # Errors
-    /// What the stream ends with.
+    /// The stream failed.
     pub async fn message(&mut self) -> Result<Option<pb::WatchResponse>, Status> {
         match self {
             Self::Network { responses, .. } => responses.message().await?.map(|message| wire(&message)).transpose(),
@@ -499,11 +499,11 @@ impl Watching {
         }
     }
 
-    /// The client has done with a message.
+    /// Returns a flow-control credit after the client has processed a message.
     pub fn done(&self) {
         match self {
             Self::Network { gates, gate, .. } => gates.give(*gate),
-            // Room came back when it was taken.
+            // Capacity was already released when the message was received.
             Self::Door(_) => {}
         }
     }

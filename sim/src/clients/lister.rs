@@ -1,4 +1,5 @@
-//! Lists before it watches, as Kubernetes' clients do: page by page at the revision of the first one. What comes behind that is a watcher's.
+//! Lists a range before watching it, as Kubernetes clients do: page by page, at the revision of the first page. The
+//! watcher receives later changes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,29 +13,29 @@ use super::{NO_ANSWER, PATIENCE, failed};
 use crate::record::{Answer, Ask, Outcome};
 use crate::timeline::TraceEvent;
 
-/// The first number of such a client among those that ask for keys.
+/// The first lister's client ID in the KV history.
 const FIRST: u64 = 300;
-/// More pages than any list has. One that does not end is a page that repeats itself.
+/// More pages than any list has. Reaching this limit means that a page repeats forever.
 const PAGES_MAX: usize = 10_000;
-/// What a client waits before it begins anew, as long as its list goes wrong.
+/// The delay before a failed list is retried.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// A client's lists.
+/// Runs paginated lists for one watch client.
 pub struct Lister {
     id: u64,
-    /// Keys on a page.
+    /// Keys per page.
     page: i64,
     context: Arc<ClientContext>,
 }
 
 impl Lister {
-    /// The lists of a client that watches.
     #[must_use]
     pub fn new(watcher: u64, page: i64, context: &Arc<ClientContext>) -> Self {
         Self { id: FIRST + watcher, page, context: Arc::clone(context) }
     }
 
-    /// Lists a range to its end, and says at which revision. Whatever goes wrong – nobody there, a compaction of that revision – makes it nothing, after a pause.
+    /// Lists a whole range and returns its revision. On any failure, such as an unreachable member or a compacted
+    /// revision, it waits briefly and returns `None`.
     pub async fn list(&self, link: &Link, key: Bytes, range_end: Bytes) -> Option<i64> {
         let mut request = pb::RangeRequest { key, range_end, limit: self.page, ..pb::RangeRequest::default() };
         for _ in 0..PAGES_MAX {
@@ -51,7 +52,7 @@ impl Lister {
         unreachable!("a list of {PAGES_MAX} pages")
     }
 
-    /// One page, which is an operation like any other.
+    /// Fetches one page and records it in the KV history.
     async fn ask(&self, link: &Link, request: &pb::RangeRequest) -> Option<pb::RangeResponse> {
         let (ask, invoked, client) = (Ask::Range(request.clone()), self.context.recorder.begin(), self.id);
         self.context

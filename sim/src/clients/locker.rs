@@ -1,6 +1,8 @@
-//! Clients that take a lock by the member's service, write under its protection, and let it go – or sleep, die or lose their lease before.
+//! Clients that acquire a lock through the lock service, write while holding it, and release it. Some stall, die or
+//! lose their lease first.
 //!
-//! Every such write is a transaction that proves the lock by the create revision of its key. So the history has all that [`crate::check::locks`] judges.
+//! Each write is a transaction guarded by the create revision of the lock key, so the history contains everything that
+//! [`crate::check::locks`] checks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,10 +23,10 @@ use crate::options::{chance, pick};
 use crate::record::{Answer, Ask, Outcome};
 use crate::timeline::TraceEvent;
 
-/// The first number of such a client.
+/// The ID of the first lock client.
 pub const FIRST: u64 = 500;
 
-/// One client.
+/// A client that contends for the lock.
 pub struct Locker {
     id: u64,
     link: Link,
@@ -34,14 +36,13 @@ pub struct Locker {
 }
 
 impl Locker {
-    /// Client `id` of a run.
     #[must_use]
     pub fn new(id: u64, context: &Arc<ClientContext>) -> Self {
         let dice = Entropy::seeded(context.seed_of(id));
         Self { id, link: context.link(), dice, values: 0, context: Arc::clone(context) }
     }
 
-    /// Takes the lock again and again until it is told to end.
+    /// Acquires the lock repeatedly until shutdown.
     pub async fn run(mut self) {
         let mut count = 0;
         while !self.context.finish.is_near() {
@@ -51,13 +52,13 @@ impl Locker {
         }
     }
 
-    /// One wait for the lock, with a lease of its own, and what comes of it.
+    /// One lock attempt with a new lease: acquire, write, release.
     async fn take_turn(&mut self, lease: i64) {
         let grant = pb::LeaseGrantRequest { id: lease, ttl: pick(&mut self.dice, &[2, 3, 5, 8]) };
         if !matches!(tokio::time::timeout(PATIENCE, self.link.lease_grant(&grant)).await, Ok(Ok(_))) {
             return;
         }
-        // Some give up, which leaves the others in the line.
+        // Some clients time out early and leave the other waiters queued.
         let patience = if chance(&mut self.dice, 300) { self.dice.draw(1, 1_000) } else { 20_000 };
         let request = LockRequest { name: Bytes::from_static(LOCK), lease };
         let locked = tokio::time::timeout(Duration::from_millis(patience), self.link.lock(&request)).await;
@@ -67,7 +68,7 @@ impl Locker {
         if !key.is_empty() {
             self.hold(&key).await;
         }
-        // Nobody hears of those who die, until their lease is over.
+        // A client that dies sends nothing, so its lock remains until the lease expires.
         match self.dice.draw(0, 9) {
             0 => {}
             1..=4 if !key.is_empty() => {
@@ -80,7 +81,7 @@ impl Locker {
         }
     }
 
-    /// Writes a few times, as long as it has the lock. Between two writes it may sleep longer than its lease lives.
+    /// Writes a few times while it holds the lock. Between writes it may sleep for longer than the lease's TTL.
     async fn hold(&mut self, key: &Bytes) {
         let range = pb::RangeRequest { key: key.clone(), ..pb::RangeRequest::default() };
         let found =
@@ -99,7 +100,7 @@ impl Locker {
         }
     }
 
-    /// A write that is done only while the lock's key is that of this holder.
+    /// A put that succeeds only while this client's lock key still has the given create revision.
     fn guarded(&mut self, key: &Bytes, created: i64) -> pb::TxnRequest {
         self.values += 1;
         let value = Bytes::from(format!("{}:{};", self.id, self.values));
@@ -115,7 +116,7 @@ impl Locker {
         pb::TxnRequest { compare: vec![proof], success, failure: Vec::new() }
     }
 
-    /// One operation like any other client's.
+    /// Executes an operation and records it in the KV history.
     async fn record(&self, ask: Ask, asking: impl AsyncFnOnce(&Link) -> Result<Answer, Status>) -> Outcome {
         let (invoked, client) = (self.context.recorder.begin(), self.id);
         self.context.trace.show(|| TraceEvent::Asked { client, invoked, text: ask.sketch() });

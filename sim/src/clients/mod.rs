@@ -1,6 +1,7 @@
-//! Clients, each with its own requests and memory: the real generated ones in whole-server runs, callers of the same services in engine runs ([`link`]).
+//! Simulated clients, each with its own requests and state.
 //!
-//! A client has one operation under way at a time; what it saw goes into the history, with nothing left out.
+//! Full-server runs use the generated gRPC clients; engine runs call the same services directly ([`link`]). A client
+//! has one operation in flight at a time, and records every result in the history.
 
 pub mod administrator;
 pub mod context;
@@ -34,18 +35,19 @@ use crate::options::{PATIENCE_MILLIS, chance};
 use crate::record::{Answer, Ask, Outcome};
 use crate::timeline::TraceEvent;
 
-/// How long those wait who are no clients of the load.
+/// The request timeout of clients other than the workload clients.
 const PATIENCE: Duration = Duration::from_millis(PATIENCE_MILLIS);
-/// How long a client waits for a sweep: all that a run can have written, three rows at a time with ten milliseconds between, takes less.
+/// The timeout of a physical compaction. Sweeping everything that a run can write takes less, even at three rows per
+/// batch with 10 ms pauses.
 const SWEEP_PATIENCE: Duration = Duration::from_secs(60);
-/// What is recorded for an operation that its client gave up early, on purpose.
+/// Recorded for an operation that its client deliberately cancelled early.
 pub const GIVEN_UP: &str = "given up";
-/// What is recorded for an operation that got no answer although its client waited.
+/// Recorded for an operation that timed out.
 pub const NO_ANSWER: &str = "no answer";
-/// The longest that an impatient client waits, in milliseconds.
+/// Maximum wait before a client cancels an operation early, in milliseconds.
 const IMPATIENCE_MILLIS_MAX: u64 = 20;
 
-/// One client.
+/// A KV workload client.
 pub struct Client {
     id: u64,
     link: Link,
@@ -55,7 +57,6 @@ pub struct Client {
 }
 
 impl Client {
-    /// Client `id` of a run.
     #[must_use]
     pub fn new(id: u64, context: &Arc<ClientContext>) -> Self {
         let mut dice = Entropy::seeded(context.seed_of(id));
@@ -63,15 +64,14 @@ impl Client {
         Self { id, link: context.link_of(id), workload, dice, context: Arc::clone(context) }
     }
 
-    /// Its number.
     #[must_use]
     pub const fn id(&self) -> u64 {
         self.id
     }
 
-    /// Works until it is told to end.
+    /// Runs until shutdown.
     pub async fn run(mut self) {
-        // A gap of 0 to `widest` between two beginnings: half of it in the mean.
+        // Operations start 0 to `widest` microseconds apart, half of that on average.
         let load = &self.context.options.load;
         let widest = 2 * load.clients * 1_000_000 / load.rate;
         let mut next = Instant::now();
@@ -82,7 +82,7 @@ impl Client {
         }
     }
 
-    /// So many operations, one after the other.
+    /// Runs `count` operations sequentially.
     pub async fn run_some(mut self, count: u64) {
         for _ in 0..count {
             tokio::time::sleep(Duration::from_millis(2)).await;
@@ -90,14 +90,14 @@ impl Client {
         }
     }
 
-    /// One operation, from its draw to its record.
+    /// Generates, sends and records one operation.
     pub async fn operate(&mut self) {
         let ask = self.workload.draw();
         let is_impatient = chance(&mut self.dice, self.context.options.load.impatience);
         let patience = if is_impatient {
             Duration::from_millis(self.dice.draw(1, IMPATIENCE_MILLIS_MAX))
         } else if matches!(&ask, Ask::Compact(request) if request.physical) {
-            // It is answered when all of the sweep is done.
+            // A physical compaction responds only after the whole sweep.
             SWEEP_PATIENCE
         } else {
             Duration::from_millis(self.context.options.load.patience_millis)
@@ -131,7 +131,7 @@ impl Client {
         })
     }
 
-    /// Reads a stream to its end and puts its chunks together, as protobuf merges messages.
+    /// Reads a range stream to its end and combines its chunks with protobuf merge semantics.
     async fn stream(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Status> {
         let mut stream = self.link.range_stream(request).await?;
         let mut merged = pb::RangeResponse::default();

@@ -1,4 +1,4 @@
-//! Whoever looks after a store with a quota: sees the alarm, makes room, lowers the alarm.
+//! An operator client for runs with a backend quota: polls for the NOSPACE alarm, reclaims space and disarms the alarm.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,10 +15,10 @@ use crate::options::{chance, dice_of};
 use crate::record::{Answer, Ask, Outcome};
 use crate::timeline::TraceEvent;
 
-/// Its number.
+/// The quota client's ID.
 pub const STEWARD: u64 = 300;
 
-/// The client.
+/// Handles NOSPACE alarms.
 pub struct QuotaClient {
     link: Link,
     dice: Entropy,
@@ -26,20 +26,19 @@ pub struct QuotaClient {
 }
 
 impl QuotaClient {
-    /// The steward of a run.
     #[must_use]
     pub fn new(context: &Arc<ClientContext>) -> Self {
         let dice = dice_of(context.options.seed, "steward");
         Self { link: context.link(), dice, context: Arc::clone(context) }
     }
 
-    /// Works until it is told to end.
+    /// Runs until shutdown.
     pub async fn run(mut self) {
         while !self.context.finish.is_near() {
             tokio::time::sleep(Duration::from_millis(self.dice.draw(100, 3_000))).await;
             let raised = self.alarm(AlarmAction::Get, pb::AlarmMember::default()).await;
             for alarm in raised.into_iter().filter(|alarm| alarm.alarm == i32::from(pb::AlarmType::Nospace)) {
-                // One who lowers the alarm of a full store sees it raised again.
+                // Sometimes disarms without reclaiming space, so that the alarm is raised again.
                 if !chance(&mut self.dice, 100) {
                     self.make_room().await;
                 }
@@ -57,7 +56,8 @@ impl QuotaClient {
         answered.ok().and_then(Result::ok).map_or_else(Vec::new, |response| response.alarms)
     }
 
-    /// Compacts everything, and mostly defragments. (The simulated store is as small as its rows without that.)
+    /// Compacts to the current revision, and usually defragments. The simulated store shrinks to the size of its rows
+    /// even without defragmentation.
     async fn make_room(&mut self) {
         let newest = pb::RangeRequest { key: Bytes::from_static(b"k"), ..pb::RangeRequest::default() };
         let ask = Ask::Range(newest.clone());
@@ -71,7 +71,7 @@ impl QuotaClient {
         }
     }
 
-    /// One operation like any other client's.
+    /// Executes an operation and records it in the KV history.
     async fn record(&self, ask: Ask, asking: impl Future<Output = Result<Answer, tonic::Status>>) -> Option<Answer> {
         let invoked = self.context.recorder.begin();
         self.context.trace.show(|| TraceEvent::Asked { client: STEWARD, invoked, text: ask.sketch() });

@@ -1,6 +1,7 @@
-//! A client that does with leases and watchers whatever comes to its mind, and may not do all of it.
+//! A client with limited permissions that issues random lease and watch requests, some of which must be denied.
 //!
-//! Everybody knows the same few leases, so that keys of several users hang on one. What each user was told goes to the oracle of rights; puts are operations of the load, too.
+//! All such clients share a few leases, so one lease holds keys of several users. Each response goes to the permissions
+//! oracle. Puts are also recorded in the KV history.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,14 +23,14 @@ use crate::leases::now;
 use crate::options::{chance, pick};
 use crate::record::{Answer, Ask, Outcome};
 
-/// The first number of such a client.
+/// The ID of the first restricted client.
 pub const FIRST: u64 = 400;
-/// Leases that all of them share: the first, and how many.
+/// The shared leases: the first ID and the count.
 const LEASES: (i64, u64) = (7_000, 6);
-/// How long one watches at most, in milliseconds.
+/// Maximum duration of a watch, in milliseconds.
 const WATCH_MILLIS: u64 = 600;
 
-/// One client.
+/// A client that runs as a user with limited permissions.
 pub struct RestrictedClient {
     id: u64,
     user: String,
@@ -41,14 +42,14 @@ pub struct RestrictedClient {
 }
 
 impl RestrictedClient {
-    /// Client `id` of a run, who is `user`.
+    /// Creates client `id`, which authenticates as `user`.
     #[must_use]
     pub fn new(id: u64, user: String, context: &Arc<ClientContext>) -> Self {
         let (dice, keys) = (Entropy::seeded(context.seed_of(id)), Keys::of(&context.options.load));
         Self { id, user, link: context.link_of(id), dice, keys, values: 0, context: Arc::clone(context) }
     }
 
-    /// Works until it is told to end.
+    /// Runs until shutdown.
     pub async fn run(mut self) {
         while !self.context.finish.is_near() {
             tokio::time::sleep(Duration::from_millis(self.dice.draw(10, 300))).await;
@@ -72,7 +73,7 @@ impl RestrictedClient {
         self.claim((vec![Need::Name], self.here()), sent, granted.map(drop));
     }
 
-    /// Writes a key, which is an operation like any other, too.
+    /// Attaches a key to the lease, and also records the put in the KV history.
     async fn attach(&mut self, lease: i64) {
         self.values += 1;
         let value = Bytes::from(format!("{}:{};", self.id, self.values));
@@ -85,7 +86,7 @@ impl RestrictedClient {
             Err(_) => Outcome::Uncertain(NO_ANSWER.to_owned()),
         };
         if let (Outcome::Answered(_), Some(token)) = (&outcome, self.link.token()) {
-            // Without any needs: only whether the token still counted.
+            // No requirements: this checks only that the token was still valid.
             self.claim_with(Some(token), (Vec::new(), Judged::Now), sent, Ok(()));
         }
         self.context
@@ -110,7 +111,7 @@ impl RestrictedClient {
         let (sent, keys) = (now(), chance(&mut self.dice, 800));
         let seen = within(self.link.lease_time_to_live(&pb::LeaseTimeToLiveRequest { id, keys })).await;
         let need = if keys { Need::KeysOf(Access::Read, id) } else { Need::Name };
-        // Keys that were hung on it since somebody looked at it count, too.
+        // Every returned key must be readable, including keys attached after the permission check.
         let told = seen.as_ref().map_or_else(|_| Vec::new(), |response| response.keys.clone());
         self.claim((vec![need], self.here()), sent, seen.map(drop));
         for key in told {
@@ -122,7 +123,7 @@ impl RestrictedClient {
         let sent = now();
         let listed = within(self.link.lease_leases(&pb::LeaseLeasesRequest {})).await;
         let leases = listed.as_ref().map_or_else(|_| Vec::new(), |response| response.leases.clone());
-        // Who is refused is not told which of them it was.
+        // A denial does not say which lease caused it, so only successes are checked.
         if listed.is_ok() {
             for lease in leases {
                 self.claim((vec![Need::KeysOf(Access::Read, lease.id)], self.here()), sent, Ok(()));
@@ -130,7 +131,7 @@ impl RestrictedClient {
         }
     }
 
-    /// Watches for a moment. Who was let in stays, whatever rights it loses.
+    /// Watches briefly. An accepted watcher stays active even if its user loses the permission.
     async fn watch(&mut self) {
         let (key, other) = (self.keys.draw(&mut self.dice), self.keys.draw(&mut self.dice));
         let (key, range_end) = match self.dice.draw(0, 5) {
@@ -155,7 +156,7 @@ impl RestrictedClient {
                 self.claim((vec![need.clone()], self.here()), sent, created);
             }
             if response.canceled {
-                // Maybe for a token that this member does not know: the next request gets one that it does.
+                // The member may not know the token. The next request logs in again.
                 return;
             }
             for kv in response.events.iter().flat_map(|event| event.kv.iter().chain(&event.prev_kv)) {
@@ -164,12 +165,12 @@ impl RestrictedClient {
         }
     }
 
-    /// The knowledge of the member that was asked last.
+    /// Checks against the auth state of the member that the last request went to.
     fn here(&self) -> Judged {
         Judged::At(self.link.place())
     }
 
-    /// Notes what was told, if it says anything about rights.
+    /// Records a result for the permissions oracle, if it says anything about permissions.
     fn claim(&self, claimed: (Vec<Need>, Judged), sent: Duration, answered: Result<(), Status>) {
         self.claim_with(None, claimed, sent, answered);
     }
@@ -195,7 +196,7 @@ impl RestrictedClient {
     }
 }
 
-/// An answer, or that it took too long.
+/// Awaits a call, and returns `DeadlineExceeded` if it times out.
 async fn within<T>(asking: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     tokio::time::timeout(PATIENCE, asking).await.unwrap_or_else(|_| Err(Status::deadline_exceeded(NO_ANSWER)))
 }

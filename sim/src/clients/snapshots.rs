@@ -1,4 +1,4 @@
-//! Whoever looks after copies: defragments stores, now of this member, now of that one, and takes snapshots of them, while everybody else works.
+//! A maintenance client that defragments random members and downloads their snapshots while the workload runs.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -11,37 +11,36 @@ use super::link::Link;
 use crate::options::{chance, dice_of};
 use crate::record::Operation;
 
-/// How long a defragmentation or a snapshot may take on a slow disk.
+/// The timeout of a defragmentation or snapshot, long enough for a slow disk.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// The longest time between two messages that an archivist leaves unread, in milliseconds.
+/// Maximum pause between reading two snapshot chunks, in milliseconds.
 const LINGERS_MILLIS_MAX: u64 = 30;
 
-/// Bytes of the hash behind the file.
+/// Size of the hash that follows the snapshot file.
 const HASH_BYTES: usize = 32;
 
-/// A snapshot that was taken to its end.
+/// A completely downloaded snapshot.
 #[derive(Clone, Debug)]
 pub struct Taken {
-    /// The newest revision that was known to be there when it was asked for.
+    /// The newest revision known to exist when the snapshot was requested.
     pub known: i64,
-    /// Its pieces, the hash at the end.
+    /// The last chunk is the hash.
     pub pieces: Vec<pb::SnapshotResponse>,
 }
 
-/// All snapshots of a run. Clones share them.
+/// All snapshots downloaded in a run. Clones share state.
 #[derive(Clone, Debug, Default)]
 pub struct TakenSnapshots {
     taken: Arc<Mutex<Vec<Taken>>>,
 }
 
 impl TakenSnapshots {
-    /// The snapshots.
     pub fn taken(&self) -> MutexGuard<'_, Vec<Taken>> {
         self.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// The client.
+/// Defragments members and downloads snapshots.
 pub struct SnapshotClient {
     link: Link,
     dice: Entropy,
@@ -49,14 +48,13 @@ pub struct SnapshotClient {
 }
 
 impl SnapshotClient {
-    /// The archivist of a run.
     #[must_use]
     pub fn new(context: &Arc<ClientContext>) -> Self {
         let dice = dice_of(context.options.seed, "archiv");
         Self { link: context.link(), dice, context: Arc::clone(context) }
     }
 
-    /// Works until it is told to end.
+    /// Runs until shutdown.
     pub async fn run(mut self) {
         let millis = self.context.options.load.upkeep_millis;
         while !self.context.finish.is_near() {
@@ -70,7 +68,7 @@ impl SnapshotClient {
         }
     }
 
-    /// Each once.
+    /// Defragments once and downloads one snapshot.
     pub async fn run_once(mut self) {
         self.defragment().await;
         self.snapshot().await;
@@ -92,7 +90,8 @@ impl SnapshotClient {
         }
     }
 
-    /// What the member had answered anybody with before `asked`. One of several may have forgotten at a start what others still know.
+    /// The newest revision that the member had returned to any client before event `asked`. In a cluster only responses
+    /// since its last restart count, because it may have lost state that other members still have.
     fn known(&self, asked: u64) -> i64 {
         let (history, place) = (self.context.recorder.history(), self.link.place());
         let is_alone = self.link.places() == 1;
@@ -110,7 +109,7 @@ impl SnapshotClient {
                 tokio::time::sleep(Duration::from_millis(self.dice.draw(0, LINGERS_MILLIS_MAX))).await;
             }
         }
-        // Behind the door a stream ends without a word when the member does; a connection would break.
+        // An in-process stream ends without an error when the member exits, whereas a connection would break.
         let is_cut = pieces.last().is_none_or(|last| last.blob.len() != HASH_BYTES || last.remaining_bytes > 0);
         if is_cut && matches!(self.link, Link::Doors(_)) {
             return Err(tonic::Status::unavailable("the member is gone"));

@@ -1,4 +1,4 @@
-//! All clients of a run, each on a machine of its own: who there is, when they begin, and how they end.
+//! Starts and stops all clients of a run, each on its own simulated node.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -14,16 +14,16 @@ use super::quota::QuotaClient;
 use super::snapshots::SnapshotClient;
 use super::watcher::Watcher;
 
-/// The clients that were started.
+/// The running clients.
 pub(crate) struct Clients {
     context: Arc<ClientContext>,
-    /// Those that ask for something, until they are told to end.
+    /// Clients that send requests until shutdown.
     working: Vec<JoinHandle<()>>,
-    /// Those that watch, until they have seen what the others did.
+    /// Watch clients, which run until they have seen all writes.
     watching: Vec<JoinHandle<()>>,
 }
 
-/// Lets somebody work on a new machine: the one with this number in this subnet.
+/// Spawns `work` on a new node with the address 10.0.`subnet`.`number`.
 pub(crate) fn spawn_on_node(
     name: &str,
     (subnet, number): (u8, u64),
@@ -34,9 +34,10 @@ pub(crate) fn spawn_on_node(
 }
 
 impl Clients {
-    /// Starts all that the options ask for, and with them whoever operates the members.
+    /// Starts all clients that the options enable, and the cluster operators.
     ///
-    /// Who begins when is a part of what a seed means, also that upkeep begins earlier where there is one member. So new clients begin last.
+    /// The start order is part of a seed's meaning, including that maintenance clients start earlier in single-member
+    /// runs. New client types must therefore start last.
     pub(crate) fn start(context: &Arc<ClientContext>, start_operators: impl FnOnce() -> Vec<JoinHandle<()>>) -> Self {
         let (options, is_of_several) = (&context.options, context.options.kind.is_of_several());
         let client = |id: u64| spawn_on_node(&format!("client {id}"), (1, id + 1), Client::new(id, context).run());
@@ -64,7 +65,7 @@ impl Clients {
         Self { context: Arc::clone(context), working, watching }
     }
 
-    /// Tells them to end. The future ends with the last of them.
+    /// Signals shutdown. The future completes when all clients have stopped.
     pub(crate) fn end(self) -> impl Future<Output = ()> + Send + 'static {
         self.context.finish.begin();
         async move {
@@ -79,7 +80,7 @@ impl Clients {
     }
 }
 
-/// Somebody who defragments and takes snapshots, in some runs, and somebody who makes room, if there may be too little of it.
+/// Starts the snapshot client if the run has periodic maintenance, and the quota client if it has a backend quota.
 fn start_upkeep(context: &Arc<ClientContext>) -> impl Iterator<Item = JoinHandle<()>> {
     let archivist = (context.options.load.upkeep_millis > 0)
         .then(|| spawn_on_node("archivist", (5, 1), SnapshotClient::new(context).run()));

@@ -1,7 +1,8 @@
-//! A client that watches: several watchers on one stream, read as fast or as slowly as it likes, taken up again after every end of the stream where it left off.
+//! A simulated watch client that runs several watchers on one stream, reads at varying speed, and resumes whenever the
+//! stream ends.
 //!
-//! It does what etcd's client does: after a break each watcher goes on at the revision after the newest one that it was told of, by a change or by progress.
-//! Everything it saw goes into the record, per watcher and stream; the oracle judges.
+//! Like etcd's client, it resumes each watcher at the revision after the newest one reported by an event or a progress
+//! notification. It records all responses per watcher and stream for the watch oracle.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -23,65 +24,68 @@ use crate::options::{chance, dice_of, pick};
 use crate::record::Watched;
 use crate::timeline::TraceEvent;
 
-/// The longest time that a stream is left alone.
+/// How long a stream may be idle before the client requests progress.
 const SILENCE: Duration = Duration::from_millis(300);
-/// How long nothing new may come in the end: everything is healed, so everything arrives.
+/// How long the client waits for the next event at the end of a run. All faults are healed by then, so every event must
+/// arrive.
 const END_PATIENCE: Duration = Duration::from_secs(20);
-/// How long the end may take in all.
-// A whole server hands a client a message a millisecond: where a chunk is one row, watchers that are far behind have tens of thousands of them to read.
+/// Limit on the total time to catch up at the end of a run.
+// The full server delivers one message per millisecond to a client. With one row per chunk, a watcher that is far
+// behind has tens of thousands of messages to read.
 const END_MOST: Duration = Duration::from_secs(300);
-/// Requests on their way.
+/// Capacity of a stream's request channel.
 const ASKS_MAX: usize = 64;
-/// The first number that the client gives a watcher. Numbers that a member chooses are below.
+/// Client-assigned watch IDs start here. Server-assigned IDs are lower.
 const OWN_FIRST: i64 = 1_000_000;
 
-/// A client that watches.
+/// A simulated watch client.
 pub struct Watcher {
     client: u64,
     link: Link,
-    /// Its lists, if it lists what it watches.
+    /// Set if the client lists a range before it watches it.
     lister: Option<Lister>,
     keys: Keys,
     dice: Entropy,
     context: Arc<ClientContext>,
-    /// What it wants to watch, and from where on.
+    /// The watchers to maintain, by a local ID that is stable across streams.
     wanted: BTreeMap<i64, Want>,
     last: i64,
-    /// What it asks on the stream at hand.
+    /// Reset for each new stream.
     asks: Asks,
     heard: Heard,
 }
 
-/// What it heard last.
+/// The client's most recent observations.
 struct Heard {
-    /// The newest revision.
+    /// The highest revision in any response header.
     revision: i64,
-    /// When it was told of changes.
+    /// When the client last received events.
     changes: Instant,
-    /// When it saw that everything is over.
+    /// When the client first noticed that the run had finished.
     end: Option<Instant>,
 }
 
-/// What is asked on one stream.
+/// The request state of one stream.
 #[derive(Default)]
 struct Asks {
-    /// What is to be asked next.
+    /// Requests that have not been sent yet.
     pending: Vec<RequestUnion>,
-    /// Whose numbers the member is still to choose. It answers in order.
+    /// Local IDs of watchers that await a server-assigned watch ID. The member responds in request order.
     nameless: VecDeque<i64>,
-    /// How many unlawful requests have no answer yet.
+    /// Number of invalid requests that await their rejection.
     unlawful: u64,
-    /// The records of watchers that were given up, by their numbers: what is still said to them is judged, too.
+    /// Record indexes of canceled watchers, by watch ID. The oracle also checks responses that arrive after a cancel
+    /// request.
     given_up: BTreeMap<i64, usize>,
 }
 
-/// One watcher that the client keeps alive over many streams.
+/// A watcher that the client recreates on each new stream.
 #[derive(Clone, Debug)]
 struct Want {
     request: pb::WatchCreateRequest,
-    /// Its number on the stream at hand, once it is known: with the request, or when the member has chosen one.
+    /// The watch ID on the current stream. An auto-assigned ID is unknown until the member responds.
     id: Option<i64>,
-    /// Its record there, once it was created.
+    /// Index of the watcher's record for the current stream, once the member has created the watcher.
     record: Option<usize>,
 }
 
@@ -90,23 +94,23 @@ impl Want {
         Self { request, id: None, record: None }
     }
 
-    /// Whether the member chooses its number.
+    /// Whether the member assigns the watch ID.
     const fn is_nameless(&self) -> bool {
         self.request.watch_id == 0
     }
 }
 
-/// A stream at hand.
+/// Both directions of an open watch stream.
 struct Open {
     asks: mpsc::Sender<pb::WatchRequest>,
     responses: Watching,
 }
 
 impl Watcher {
-    /// Client `client` of a run.
+    /// Creates the watch client with ID `client`.
     #[must_use]
     pub fn new(client: u64, context: &Arc<ClientContext>) -> Self {
-        // Every other client of such a run.
+        // If listing is enabled, every second client lists before it watches.
         let page = context.options.watch.page.filter(|_| client.is_multiple_of(2));
         Self {
             client,
@@ -122,7 +126,7 @@ impl Watcher {
         }
     }
 
-    /// Watches until everything is over and seen.
+    /// Watches until the run has finished and all watchers have caught up, or until that times out.
     pub async fn run(mut self) {
         loop {
             let has_seen = self.has_seen();
@@ -135,20 +139,20 @@ impl Watcher {
                 None => false,
             };
             if !was_served {
-                // Nobody was there, or who was turned it away, as a learner does.
+                // No member was reachable, or the member rejected the stream, as a learner does.
                 tokio::time::sleep(Duration::from_millis(self.dice.draw(5, 100))).await;
             }
         }
     }
 
-    /// Whether every watcher was told of everything.
+    /// Whether every watcher has reached the final revision of the run.
     fn has_seen(&self) -> bool {
         let Some(revision) = self.context.finish.revision() else { return false };
         let has_seen = |want: &Want| self.context.watches.next_of(want.record?).map(|next| revision < next);
         self.last > 0 && self.asks.unlawful == 0 && self.wanted.values().all(|want| has_seen(want).unwrap_or(false))
     }
 
-    /// Whether everything is over, and has been for too long.
+    /// Whether the run has finished and catching up has timed out.
     fn is_late(&mut self) -> bool {
         if self.context.finish.revision().is_none() {
             return false;
@@ -159,7 +163,7 @@ impl Watcher {
 
     async fn open(&mut self) -> Option<Open> {
         while self.lister.is_some() && self.lacks() {
-            // Who lost several watchers at once does not fill the run with lists.
+            // Back off, so that a client that lost several watchers at once does not flood the run with list requests.
             tokio::time::sleep(Duration::from_millis(self.dice.draw(100, 1_000))).await;
             self.list().await?;
         }
@@ -177,12 +181,12 @@ impl Watcher {
         Some(open)
     }
 
-    /// Whether it wants fewer watchers than it should.
+    /// Whether the client has fewer watchers than configured.
     fn lacks(&self) -> bool {
         (self.wanted.len() as u64) < self.context.options.watch.watchers
     }
 
-    /// Lists a range, and wants to watch it from there on.
+    /// Lists a range and adds a watcher that starts after the list's revision.
     async fn list(&mut self) -> Option<()> {
         let (key, end) = (self.keys.draw(&mut self.dice), Bytes::from_static(b"l"));
         let key = if chance(&mut self.dice, 500) { key } else { Bytes::from_static(b"k") };
@@ -199,7 +203,7 @@ impl Watcher {
         Some(())
     }
 
-    /// Draws a new watcher.
+    /// Adds a watcher with random parameters.
     fn want(&mut self) {
         let (key, other) = (self.keys.draw(&mut self.dice), self.keys.draw(&mut self.dice));
         let (key, range_end) = match self.dice.draw(0, 9) {
@@ -233,14 +237,14 @@ impl Watcher {
         self.add(request, is_nameless);
     }
 
-    /// Wants a watcher, with the next number or with none.
+    /// Adds a watcher with either the next explicit watch ID or an auto-assigned one.
     fn add(&mut self, mut request: pb::WatchCreateRequest, is_nameless: bool) {
         self.last += 1;
         request.watch_id = if is_nameless { 0 } else { OWN_FIRST + self.last };
         self.wanted.insert(self.last, Want::new(request));
     }
 
-    /// Asks for a watcher, where it left off.
+    /// Queues a create request that resumes the watcher where it left off.
     fn create(&mut self, place: i64) {
         let want = self.wanted.get_mut(&place).expect("it is wanted");
         if let Some(next) = want.record.take().and_then(|record| self.context.watches.next_of(record)) {
@@ -255,7 +259,7 @@ impl Watcher {
         self.asks.pending.push(RequestUnion::CreateRequest(want.request.clone()));
     }
 
-    /// Asks for a watcher that there cannot be: one of an empty range, or from before the first revision.
+    /// Queues an invalid create request: an empty range or a negative start revision.
     fn ask_for_nothing(&mut self) {
         let key = self.keys.draw(&mut self.dice);
         let request = match chance(&mut self.dice, 500) {
@@ -266,14 +270,14 @@ impl Watcher {
         self.asks.pending.push(RequestUnion::CreateRequest(request));
     }
 
-    /// Asks for progress, unless it relies on being told.
+    /// Queues a progress request, unless the client relies on periodic progress notifications.
     fn ask_how_far(&mut self) {
         if !self.context.options.watch.trusts {
             self.asks.pending.push(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
         }
     }
 
-    /// Gives a watcher up whose number is known.
+    /// Cancels a watcher. Its watch ID must be known.
     fn cancel(&mut self, place: i64) {
         let want = self.wanted.remove(&place).expect("it was wanted");
         let id = want.id.expect("who is given up has a number");
@@ -283,10 +287,11 @@ impl Watcher {
         self.asks.pending.push(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: id }));
     }
 
-    /// Reads until the stream breaks, or the client has had enough of it. Whether there was anything to read.
+    /// Reads until the stream breaks or the client decides to leave it. Returns false if the stream broke before the
+    /// first read.
     async fn read(&mut self, open: &mut Open) -> bool {
         let enough = self.dice.draw(1, self.context.options.watch.responses_max);
-        // Who always left in the middle of a response that comes in pieces would never get beyond it.
+        // Never leave in the middle of a fragmented response: a client that always did so would never get past it.
         let (mut read, mut is_piece) = (0, false);
         while read < enough || is_piece {
             if self.has_seen() || self.is_late() {
@@ -314,7 +319,8 @@ impl Watcher {
         true
     }
 
-    /// Sends what there is room for. The rest waits: a client that stopped reading until it had asked everything could wait for ever.
+    /// Sends as many pending requests as the channel accepts. It must not block: a client that stops reading until it
+    /// has sent everything can deadlock.
     fn send(&mut self, open: &Open) -> Result<(), TrySendError<()>> {
         while !self.asks.pending.is_empty() {
             match open.asks.try_reserve() {
@@ -326,7 +332,7 @@ impl Watcher {
         Ok(())
     }
 
-    /// Reads slowly, if it is that kind of client.
+    /// Pauses at random to simulate a slow reader.
     async fn pause(&mut self) {
         if self.context.finish.revision().is_none()
             && chance(&mut self.dice, self.context.options.watch.pauses_of(self.client))
@@ -335,7 +341,8 @@ impl Watcher {
         }
     }
 
-    /// Now and then: asks for progress, gives a watcher up, wants another one. In the end gives up what waits for a future that does not come.
+    /// At random, requests progress, sends an invalid request or replaces a watcher. Once the run has finished, cancels
+    /// watchers whose start revision will never be reached.
     fn meddle(&mut self) {
         if chance(&mut self.dice, 60) {
             self.ask_how_far();
@@ -360,7 +367,7 @@ impl Watcher {
         }
     }
 
-    /// What it is told, for a diagram.
+    /// Adds a response to the timeline.
     fn film(&self, response: &pb::WatchResponse) {
         let pb::WatchResponse { header, created, canceled, events, .. } = response;
         let revision = header.as_ref().map_or(0, |header| header.revision);
@@ -420,7 +427,7 @@ impl Watcher {
             }
         }
         if response.canceled && response.compact_revision > 0 {
-            // What is gone is gone: it goes on at the compaction, as another watcher, or lists anew.
+            // The events were compacted. Start a new watcher at the compaction revision, or relist.
             let request = pb::WatchCreateRequest { start_revision: response.compact_revision, ..want.request.clone() };
             let is_nameless = want.is_nameless();
             self.cancel(place);
@@ -431,7 +438,7 @@ impl Watcher {
         }
     }
 
-    /// Which of the wanted ones a response is for.
+    /// Returns the local ID of the watcher that a response is for, and stores a newly assigned watch ID.
     fn place_of(&mut self, response: &pb::WatchResponse) -> Option<i64> {
         let id = response.watch_id;
         let known = self.wanted.iter().find(|(_, want)| want.id == Some(id)).map(|(place, _)| *place);
@@ -439,7 +446,7 @@ impl Watcher {
             return known;
         }
         assert_eq!(known, None, "a number is given to one watcher of a stream");
-        // One without a number cannot be given up, so it is still wanted.
+        // A watcher without a watch ID cannot be canceled, so its subscription still exists.
         let place = self.asks.nameless.pop_front().expect("so many numbers are chosen as were asked for");
         self.wanted.get_mut(&place).expect("it is wanted").id = Some(id);
         Some(place)

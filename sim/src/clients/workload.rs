@@ -1,7 +1,7 @@
-//! What one client asks for: every kind of request, on few keys that all clients share.
+//! Generates one client's requests: all request types, on a small set of keys that all clients share.
 //!
-//! Every written value is unique, so that a read names the write that it saw. Requests are lawful, except for a few that etcd's rules reject in an answer: a
-//! kept value that is not there, a revision that is not there yet.
+//! Every written value is unique, so a read identifies the write that it observed. Requests are valid, except for a few
+//! that etcd rejects with an error, such as `ignore_value` on a missing key or a future revision.
 
 use std::collections::BTreeMap;
 
@@ -16,38 +16,39 @@ use crate::check::request_rules::REQUEST_BYTES_MAX;
 use crate::options::{Load, Weights, chance, dice_of, pick};
 use crate::record::{Answer, Ask, Outcome};
 
-/// The requests of one client.
+/// The request generator of one client.
 pub struct Workload {
     client: u64,
     dice: Entropy,
-    /// For transactions that write what they delete.
+    /// For transactions that put a key that they also delete.
     dice_of_rewrites: Entropy,
-    /// For what nobody should ask for.
+    /// For invalid requests.
     dice_of_laws: Entropy,
-    /// For what is done with many keys.
+    /// For bulk requests on a large key space.
     dice_of_crowds: Entropy,
-    /// For how long values are.
+    /// For large value sizes.
     dice_of_sizes: Entropy,
     keys: Keys,
     load: Load,
     values: u64,
-    /// The newest revision it knows of.
+    /// The highest revision that the client has seen.
     revision: i64,
-    /// The newest compaction it knows of.
+    /// The highest compaction revision that the client knows of.
     compacted: i64,
-    /// What it knows of keys: the revision of their last change and their version.
+    /// The last known mod revision and version of each key.
     known: BTreeMap<Bytes, (i64, i64)>,
 }
 
-/// Large values: more than a log file, more than a message between members, nearly a request – and more than that.
+/// Value sizes in bytes: above a WAL segment, above a peer message, just below the request limit, and too large for a
+/// request.
 const LARGE: [usize; 4] = [100_000, 1_100_000, 1_500_000, REQUEST_BYTES_MAX];
-/// Of many keys, how many most requests are about.
+/// In a large key space, most requests span at most this many keys.
 const SOME: u64 = 30;
 const ASCEND: i32 = 1;
 const DESCEND: i32 = 2;
 
 impl Workload {
-    /// The requests of `client`.
+    /// Creates the generator for `client`.
     #[must_use]
     pub fn new(client: u64, seed: u64, load: &Load) -> Self {
         Self {
@@ -66,7 +67,7 @@ impl Workload {
         }
     }
 
-    /// The next request.
+    /// Generates the next request.
     pub fn draw(&mut self) -> Ask {
         if chance(&mut self.dice_of_laws, self.load.unlawful) {
             let key = self.keys.draw(&mut self.dice_of_laws);
@@ -107,7 +108,7 @@ impl Workload {
         }
     }
 
-    /// Makes the value of a put a large one, now and then.
+    /// Occasionally pads the value of a put to a large size.
     fn enlarge(&mut self, put: &mut pb::PutRequest) {
         if !put.ignore_value && chance(&mut self.dice_of_sizes, self.load.values.large) {
             let size = pick(&mut self.dice_of_sizes, &LARGE);
@@ -117,7 +118,7 @@ impl Workload {
         }
     }
 
-    /// Remembers what an answer tells.
+    /// Updates the known revisions and key versions from a response.
     pub fn learn(&mut self, ask: &Ask, outcome: &Outcome) {
         let Outcome::Answered(answer) = outcome else { return };
         let revision = answer.header().map_or(0, |header| header.revision);
@@ -146,12 +147,12 @@ impl Workload {
         self.keys.draw(&mut self.dice)
     }
 
-    /// A value that nobody else ever writes.
+    /// Generates a globally unique value.
     fn value(&mut self) -> Bytes {
         self.values += 1;
         let mut value = format!("{}:{};", self.client, self.values).into_bytes();
         let size = self.dice.draw(0, self.load.values.bytes_max) as usize;
-        // Sector-sized runs of zeros are what a torn write looks like.
+        // A sector-sized run of zeros looks like a torn write.
         let filler = if chance(&mut self.dice, 100) { 0 } else { b'.' };
         value.resize(value.len().max(size), filler);
         value.into()
@@ -160,12 +161,12 @@ impl Workload {
     fn put(&mut self, key: Bytes) -> pb::PutRequest {
         let ignore_value = chance(&mut self.dice, 50);
         let value = if ignore_value { Bytes::new() } else { self.value() };
-        // A client that is no holder may keep the lease that a key hangs on.
+        // A client that holds no leases can still keep the lease that a key is attached to.
         let (ignore_lease, prev_kv) = (chance(&mut self.dice, 50), chance(&mut self.dice, 300));
         pb::PutRequest { key, value, ignore_value, ignore_lease, prev_kv, lease: 0 }
     }
 
-    /// One key, some keys, or all.
+    /// Picks a single key, a key range or all keys.
     fn span(&mut self) -> (Bytes, Bytes) {
         match self.dice.draw(0, 9) {
             0..=5 => (self.key(), Bytes::new()),
@@ -176,7 +177,7 @@ impl Workload {
         }
     }
 
-    /// Zero, or a revision that once was or soon will be.
+    /// Picks zero, a past revision or one in the near future.
     fn past(&mut self) -> i64 {
         match self.dice.draw(0, 9) {
             0..=5 => 0,
@@ -189,13 +190,13 @@ impl Workload {
         }
     }
 
-    /// Any revision, or a compaction's own, at which that took its hash.
+    /// Picks an arbitrary revision or the compaction revision, at which the compaction computed its own hash.
     fn hash(&mut self) -> pb::HashKvRequest {
         let revision = if chance(&mut self.dice, 300) { self.compacted } else { self.past() };
         pb::HashKvRequest { revision }
     }
 
-    /// Mostly a little behind the newest revision, sometimes one that is too old or too new.
+    /// Usually compacts at or slightly below the newest revision, sometimes at one that is too old or too new.
     fn compact(&mut self) -> pb::CompactionRequest {
         let revision = match self.dice.draw(0, 9) {
             0 => self.past(),
@@ -222,7 +223,8 @@ impl Workload {
     fn range(&mut self) -> pb::RangeRequest {
         let mut request = self.streamable();
         if chance(&mut self.dice, 200) {
-            // By key, or by what may be equal: then without a limit, so that the rules leave no choice of members.
+            // Sort targets other than the key can tie. Those requests have no limit, or the set of returned keys would
+            // be ambiguous.
             request.sort_order = pick(&mut self.dice, &[ASCEND, DESCEND]);
             request.sort_target = pick(&mut self.dice, &[0, 1, 2, 3, 4]);
             if request.sort_target != 0 {
@@ -241,17 +243,17 @@ impl Workload {
         request
     }
 
-    /// Whether, of many keys, only some are asked for.
+    /// Decides whether to restrict a request to a few keys. Applies only to a large key space.
     fn is_narrow(&mut self) -> bool {
         self.load.crowd.is_some() && !chance(&mut self.dice_of_crowds, 50)
     }
 
-    /// Some neighbours of many keys.
+    /// Picks a range of a few adjacent keys.
     fn some(&mut self) -> (Bytes, Bytes) {
         self.neighbours(SOME)
     }
 
-    /// The end of some keys from this one on.
+    /// Picks a range end a few keys after `key`.
     fn some_from(&mut self, key: &Bytes) -> Bytes {
         self.keys.after(key, self.dice_of_crowds.draw(1, SOME))
     }
@@ -261,7 +263,7 @@ impl Workload {
         (self.keys.name(first), self.keys.name(first + count))
     }
 
-    /// What only makes sense with many keys.
+    /// Generates a request that is only meaningful in a large key space.
     fn crowd(&mut self, crowd: Crowd) -> Ask {
         let many = 10 * crowd.puts_max;
         match self.dice_of_crowds.draw(0, 399) {
@@ -294,7 +296,7 @@ impl Workload {
         }
     }
 
-    /// A transaction that writes many neighbours, with short values.
+    /// Generates a transaction that puts short values to many adjacent keys.
     fn puts(&mut self, most: u64) -> pb::TxnRequest {
         let (first, count) = self.keys.neighbours(&mut self.dice_of_crowds, most);
         let put = |number: u64| {
@@ -318,7 +320,7 @@ impl Workload {
         pb::DeleteRangeRequest { key, range_end, prev_kv: chance(&mut self.dice, 500) }
     }
 
-    /// A transaction whose branches write each key at most once.
+    /// Generates a transaction whose branches write each key at most once.
     fn txn(&mut self, depth: u64) -> pb::TxnRequest {
         let compares = self.dice.draw(0, 2);
         let (first, count) = match self.load.crowd {
@@ -366,8 +368,8 @@ impl Workload {
         ops
     }
 
-    /// A transaction that writes a key and deletes it besides, in either order. Lawful only because a delete of everything from a key on counts as touching nothing when
-    /// requests are searched for keys that they write twice.
+    /// Generates a transaction that both puts and deletes a key, in either order. It is valid only because the
+    /// duplicate-key check treats an open-ended range delete as covering no keys.
     fn rewrite(&mut self) -> pb::TxnRequest {
         use pb::request_op::Request;
         let last = self.keys.count - 1;

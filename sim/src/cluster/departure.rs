@@ -1,7 +1,8 @@
-//! The leader leaves while clients write, told to end or removed by a request to another member: how long does nobody get an answer?
+//! Measures how long writes stall when the leader is shut down gracefully or is removed through another member.
 //!
-//! Who applies a removal first is a matter of disks, and each has a speed of its own, drawn from the seed: now the leader is the first, now the others, who then know before it does that it does not
-//! belong to them any more. Everything else is in order, so whatever makes writes wait for as long as an election timeout is a hand-over that failed.
+//! Disk speed determines which member applies a removal first, and each disk's speed is drawn from the seed. Sometimes
+//! the leader is first, and sometimes the followers learn of its removal before it does. No other faults are injected,
+//! so a stall as long as an election timeout means that the leadership transfer failed.
 
 use std::time::Duration;
 
@@ -25,31 +26,34 @@ use crate::options::{Kind, Options, Weights, dice_of, pick};
 use crate::record::{History, Lines, Outcome, Recorder, Trace};
 use crate::run::{Members as _, end, on_thread};
 
-/// The longest that a call of a disk takes, in milliseconds, of which each member has one; a sync takes up to four times as long.
+/// Maximum latency of a disk call in milliseconds. Each member gets one of these. A sync takes up to four times as
+/// long.
 const SLOW_MILLIS: [u64; 4] = [0, 1, 3, 6];
-/// So long that no file of the log is full: to begin another one takes a slow disk as long as a dozen syncs, and a vote would wait behind several of them.
+/// Large enough that no WAL segment fills up. On a slow disk, starting a segment takes as long as a dozen syncs, and a
+/// vote would queue behind several of those.
 const SEGMENT_BYTES: u64 = 1 << 20;
-/// Clients that write, and what they write together in a second.
+/// The number of writing clients, and their combined writes per second.
 const CLIENTS: u64 = 4;
 const RATE: u64 = 400;
-/// How long a client waits for an answer: what is passed on to a leader that has gone is lost.
+/// Client timeout. Proposals that are forwarded to a departed leader are lost.
 const PATIENCE_MILLIS: u64 = 200;
-/// As long as members must know each other before one of them may be removed, and a little more.
+/// Slightly longer than members must have been connected before one of them may be removed.
 const ACQUAINTANCE: Duration = Duration::from_secs(6);
-/// How long clients write before the leader leaves and after it: longer than an election timeout and the election that follows.
+/// How long clients write before and after the departure. The time after it exceeds an election timeout plus the
+/// election that follows.
 const BEFORE: Duration = Duration::from_millis(300);
 const AFTER: Duration = Duration::from_secs(4);
 
 /// How the leader leaves.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Departure {
-    /// It is told to end, and starts again.
+    /// It shuts down gracefully and restarts.
     Stopped,
-    /// Another member is asked to remove it.
+    /// Another member receives a request to remove it.
     Removed,
 }
 
-/// A cluster of three to five members.
+/// Returns the options for a cluster of three to five members.
 fn scenario(seed: u64) -> Options {
     let mut options = crate::sweep::scenario(false);
     (options.kind, options.seed) = (Kind::Cluster, seed);
@@ -61,10 +65,10 @@ fn scenario(seed: u64) -> Options {
     options
 }
 
-/// Plays it, and says for how long nobody's write was answered.
+/// Runs the scenario and returns the longest interval without an acknowledged write.
 ///
 /// # Errors
-/// A promise was broken.
+/// An invariant was violated.
 pub fn play(seed: u64, departure: Departure, mutant: Option<Mutant>, lines: Lines) -> Result<Duration, Violation> {
     let options = scenario(seed);
     on_thread(seed, move || async move { acts(&options, departure, mutant, Trace::new(lines)).await })?
@@ -122,14 +126,14 @@ async fn acts(
     Ok(stall)
 }
 
-/// Removes a member by a request to the one at `asked`, once.
+/// Sends a single `MemberRemove` request to the member at `asked`.
 async fn remove(link: Link, asked: usize, id: u64) {
     link.go_to(asked);
-    // Whether it was carried out shows in the log.
+    // The Raft log shows whether the removal was applied.
     let _ = link.member_remove(&pb::MemberRemoveRequest { id }).await;
 }
 
-/// The longest time between two answers to writes.
+/// Returns the longest gap between two write responses within the span.
 fn longest_pause(history: &History, (from, upto): Span) -> Duration {
     let answered = history.operations.iter().filter(|operation| matches!(operation.outcome, Outcome::Answered(_)));
     let mut moments: Vec<Duration> = answered.map(|operation| operation.sent + operation.took).collect();

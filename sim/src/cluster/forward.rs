@@ -1,4 +1,5 @@
-//! What members ask of each other beside Raft, as the binary does over HTTP: a call that may be lost or late on either way.
+//! Simulates the non-Raft calls between members, which the binary makes over HTTP. The request or the response may be
+//! lost or delayed.
 
 use std::future::Future;
 use std::time::Duration;
@@ -18,17 +19,17 @@ use tonic::Status;
 use super::net::Net;
 use crate::store::SimBackend;
 
-/// How long a call may take.
+/// Timeout of one call, including both directions.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// One member's way.
+/// One member's client for calls to other members.
 pub struct SimForward {
     net: Net,
     place: usize,
 }
 
 impl SimForward {
-    /// The way of the member at `place`.
+    /// Creates the client for the member at `place`.
     #[must_use]
     pub const fn new(net: Net, place: usize) -> Self {
         Self { net, place }
@@ -51,7 +52,7 @@ impl SimForward {
             let calling = async {
                 net.cross(own, other).await?;
                 let (member, node) = net.housed(other)?;
-                // It runs where it is asked, and stands still or ends there.
+                // The handler runs on the target's node, so it pauses or dies with that node.
                 let answered = node.spawn(work(member)).await.ok()?;
                 net.cross(other, own).await?;
                 answered.ok()
@@ -79,7 +80,8 @@ impl MemberClient for SimForward {
 
     fn promote(&self, urls: Vec<String>, id: u64, token: Option<String>) -> Asking<Vec<membership::Member>> {
         let asking = self.call(&urls, move |member| async move {
-            // As the binary, which has a code of HTTP for what is wrong with the learner; everything else is another attempt's turn.
+            // As in the binary, only errors about the learner have their own HTTP status. Any other error leads to a
+            // retry.
             let caller = Caller::with_token::<pb::MemberPromoteRequest>(token.as_deref().map(str::as_bytes));
             let by = member.administrator(caller).await?;
             match member.promote_as_leader(&by, MemberId(id)).await {

@@ -1,4 +1,4 @@
-//! An operator who moves the leadership from member to member, lawfully or not, while everybody else works.
+//! A simulated operator that sends valid and invalid leadership transfer requests during the workload.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,10 +13,10 @@ use crate::clients::link::Link;
 use crate::options::{dice_of, pick};
 use crate::record::Trace;
 
-/// How long an answer may take.
+/// Timeout of one `MoveLeader` request.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// The operator.
+/// Transfers leadership to a random member at random intervals.
 pub(crate) struct LeaderMover {
     link: Link,
     net: Net,
@@ -26,14 +26,13 @@ pub(crate) struct LeaderMover {
 }
 
 impl LeaderMover {
-    /// The one of a run with this network.
     pub(crate) fn new(context: &ClientContext, net: Net) -> Self {
         let (options, trace) = (&context.options, context.trace.clone());
         let dice = dice_of(options.seed, "move");
         Self { link: context.link(), net, millis: options.cluster.move_millis, dice, trace }
     }
 
-    /// Works until everything is healed.
+    /// Runs until all faults are healed.
     pub(crate) async fn run(mut self, is_healed: Arc<AtomicBool>) {
         while self.millis > 0 && !is_healed.load(Ordering::Relaxed) {
             tokio::time::sleep(Duration::from_millis(self.dice.draw(1, 2 * self.millis))).await;
@@ -42,7 +41,7 @@ impl LeaderMover {
                 continue;
             }
             let target_id = pick(&mut self.dice, &members).0;
-            // Only the leader takes it; whoever refuses sends the operator on to the next one.
+            // Only the leader accepts the request. After a rejection, the link moves on to the next member.
             for _ in 0..members.len() {
                 if is_healed.load(Ordering::Relaxed) {
                     return;

@@ -1,4 +1,5 @@
-//! The members of a cluster in a run: started, healed, levelled and stopped together, over a network with troubles of its own.
+//! Manages the members of a simulated cluster: starts them, injects and heals faults, waits for convergence and stops
+//! them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,31 +31,33 @@ use crate::record::{Recorder, Trace};
 use crate::run::{FATE, Members};
 use crate::world::World;
 
-/// How long after healing operations may still be in doubt: a request that was lost before waits so long for its answer.
+/// How long operations may remain indeterminate after healing. A request that was lost earlier takes this long to time
+/// out.
 const SETTLE: Duration = Duration::from_secs(3);
-/// How long everything may take to be in order once it is healed: the operator's last doubts, a store on its way, an election.
+/// Time allowed for recovery after healing. It covers the operator's last indeterminate requests, a snapshot in transit
+/// and an election.
 const RECOVERY_PATIENCE: Duration = Duration::from_secs(45);
-/// The time between two looks at that.
 const LOOK: Duration = Duration::from_millis(250);
-/// The longest that a call takes on the disk that stays slow, in milliseconds; a sync takes up to four times as long, which is beyond every request's budget.
+/// Maximum call latency of the disk that stays slow, in milliseconds. A sync takes up to four times as long, which
+/// exceeds every request's latency budget.
 const LAGGARD_MILLIS: u64 = 25;
-/// How long members may take to come to the same place in the log once nobody writes.
+/// Time allowed for all members to reach the same applied index once writes have stopped.
 const LEVEL_PATIENCE: Duration = Duration::from_secs(10);
 
-/// The cluster, and what is known of it.
+/// The simulated members, their network, and the state recorded for the oracles.
 pub(crate) struct Cluster {
     pub(super) worlds: Vec<World>,
     pub(super) net: Net,
     pub(super) ledger: Ledger,
     leases: LeaseRecorder,
-    /// Whether operators shall let the members be.
+    /// Set once faults are healed, which signals the operators to stop.
     is_healed: Arc<AtomicBool>,
-    /// Whether nobody is about to join or to leave.
+    /// Whether no membership change is pending.
     is_settled: Arc<AtomicBool>,
 }
 
 impl Cluster {
-    /// Members that were never started.
+    /// Creates the members without starting them.
     pub(crate) fn new(options: &Options, mutant: Option<Mutant>, trace: &Trace, recorder: &Recorder) -> Self {
         let founders = options.cluster.members;
         let places = options.cluster.places();
@@ -80,17 +83,17 @@ impl Cluster {
         Self { worlds, net, ledger, leases, is_healed, is_settled }
     }
 
-    /// Somebody who changes who belongs to it.
+    /// Creates the operator that changes the membership.
     pub(super) fn operator(&self, context: &ClientContext) -> Operator {
         Operator::new(context, self.net.clone(), self.worlds.iter().map(World::operator).collect())
     }
 
-    /// Nothing is wrong with any machine from now on.
+    /// Clears the faults of all machines.
     pub(super) fn relieve(&self) {
         self.worlds.iter().for_each(|world| world.machine().relieve());
     }
 
-    /// Lets the disk of a follower be slow from now on, if the run has one. Says who it is.
+    /// If the run calls for a slow follower, makes that follower's disk permanently slow and returns its slot and ID.
     fn slow_one_down(&self, options: &Options) -> Option<(usize, MemberId)> {
         let leader = self.ledger.leader().filter(|_| options.cluster.has_laggard)?;
         let place = (leader + 1 + options.seed as usize % (options.cluster.members - 1)) % options.cluster.members;
@@ -99,7 +102,7 @@ impl Cluster {
         Some((place, self.net.id_at(place)))
     }
 
-    /// Waits until everything is in order: whoever belongs to the cluster serves and follows the same leader, and nobody else runs.
+    /// Waits until all current members serve requests and agree on the leader, and no other member is running.
     pub(super) async fn recover(&mut self) -> Result<(), Violation> {
         let end = Instant::now() + RECOVERY_PATIENCE;
         loop {
@@ -122,8 +125,9 @@ impl Cluster {
         }
     }
 
-    /// Whether everyone agrees who leads. Without pre-votes a member that was away campaigns with its old log until somebody
-    /// else does, and puts the others off each time, as etcd's do: that takes as long as the dice say.
+    /// Whether all members agree on the leader and term. Without pre-vote, a member that was away campaigns with its
+    /// stale log until another member campaigns, and delays the others each time, as in etcd. The random election
+    /// timeouts determine how long that takes.
     fn is_led(&self) -> bool {
         let wanted = (0..self.worlds.len()).filter(|place| self.worlds[*place].is_wanted());
         let leaders: Vec<_> = wanted
@@ -136,7 +140,8 @@ impl Cluster {
         leaders.iter().all(|leader| leader.is_some() && *leader == leaders[0])
     }
 
-    /// Ends members that joined, started again before they had heard of anybody, and were removed meanwhile: nobody talks to them, and they know nobody to ask. etcd's wait for ever, too.
+    /// Kills members that joined, restarted before they learned of any peer, and were removed in the meantime. No
+    /// member contacts them, and they have no peer to contact. In etcd they also wait forever.
     async fn dismiss_forlorn(&mut self) {
         for place in 0..self.worlds.len() {
             if self.is_removed(&self.worlds[place]) && self.net.knows_nobody(place) {
@@ -145,12 +150,12 @@ impl Cluster {
         }
     }
 
-    /// Whether somebody is up who was removed.
+    /// Whether a member is still running although it was removed.
     fn is_removed(&self, world: &World) -> bool {
         world.place().is_some_and(|place| world.is_up() && self.ledger.has_removed(self.net.id_at(place)))
     }
 
-    /// Lets somebody work to the end, and starts members that are down. Looks every so often whether that is over.
+    /// Runs a task to completion while restarting members that are down. Polls the task every `pause`.
     pub(super) async fn accompany(
         &mut self,
         pause: Duration,
@@ -164,7 +169,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until all members have applied the same.
+    /// Waits until all members have the same applied index.
     async fn level(&mut self) -> Result<(), Violation> {
         let end = Instant::now() + LEVEL_PATIENCE;
         loop {
@@ -182,7 +187,7 @@ impl Cluster {
         }
     }
 
-    /// Does something with all members at once.
+    /// Runs a task for each member concurrently.
     async fn each<F>(&mut self, work: impl Fn(World) -> F) -> Result<(), Violation>
     where
         F: Future<Output = (Result<(), Violation>, World)> + Send + 'static,
@@ -202,7 +207,7 @@ impl Cluster {
             outcome = outcome.and(ended).and_then(|()| world.check());
             self.worlds.push(world);
         }
-        // What members agree on comes first: the rest may follow from it.
+        // Report consensus violations first, because they may have caused the others.
         self.ledger.check().and_then(|()| self.net.check()).and(outcome)
     }
 }
@@ -252,7 +257,7 @@ impl Members for Cluster {
         Ok(QuietPeriod { laggard, ..QuietPeriod::from(context.recorder.begin()) })
     }
 
-    /// Who met trouble at the last moment may end after it, and is started again.
+    /// A member that hit a fault at the last moment may exit later, so this restarts members that are down.
     async fn rest(&mut self, time: Duration) -> Result<(), Violation> {
         let end = Instant::now() + time;
         self.each(|mut world| async move {
@@ -272,7 +277,7 @@ impl Members for Cluster {
         self.accompany(LOOK, work).await
     }
 
-    /// At the same place in the log.
+    /// Stops the members at the same applied index.
     async fn stop(&mut self) -> Result<(), Violation> {
         self.level().await?;
         self.each(|mut world| async { (world.stop().await, world) }).await

@@ -1,9 +1,24 @@
-//! Clusters: several members, each on a machine of its own, and a network between them that delays, loses, repeats and cuts.
+//! Cluster simulation: each member runs on its own machine, and the network delays, drops, duplicates and partitions
+//! messages.
 //!
-//! A member here is the [`World`](crate::world::World) of an engine run with a [`node_config`]: a place in the cluster and a line to the others. Everything below the line is the
-//! production code, and so are the bytes on it. What the members do is judged while they do it, by [`check::consensus`](crate::check::consensus), and at the end.
+//! A member is the [`World`](crate::world::World) of an engine run plus a [`node_config`], which holds its slot in the
+//! cluster and its connection to the peers. Everything behind that connection is production code, and so is the wire
+//! format. [`check::consensus`](crate::check::consensus) checks the members during the run, and they are checked again
+//! at the end.
 //!
-//! Reading order: [`options`], [`net`] (messages), [`forward`] (what members ask of each other beside Raft), [`node_config`], [`partitions`] (cuts), `leader_mover` (leaders that go on request), `operator` (members that come and go), [`members`] (all of them in a run), [`sweep`], [`departure`] (a leader that leaves), [`rotten_rows`] (a member with other data).
+//! Reading order:
+//!
+//! - [`options`]: parameters of a cluster run
+//! - [`net`]: Raft messages
+//! - [`forward`]: non-Raft calls between members
+//! - [`node_config`]: a member's name, address and connection
+//! - [`partitions`]: network partitions
+//! - `leader_mover`: leadership transfers
+//! - `operator`: membership changes
+//! - [`members`]: all members of a run
+//! - [`sweep`]: crash-point sweep
+//! - [`departure`]: a leader that stops or is removed
+//! - [`rotten_rows`]: a member with corrupt data
 
 pub mod departure;
 pub mod forward;

@@ -1,10 +1,12 @@
-//! The network between members: what is sent arrives late, twice, out of order or not at all, as the seed has it.
+//! The simulated peer network, which delays, duplicates, reorders and drops messages as determined by the seed.
 //!
-//! A place is an address; who is reached there changes with the membership. Each member sends to the addresses that it was told of, as the real transport does, and a message for somebody
-//! who is not there any more ends there. Whoever was removed hears of it from those whom it still talks to.
+//! A slot is an address, and the member behind it changes with the membership. Like the real transport, each member
+//! sends to the addresses that it knows, and a message for a member that has left its address is dropped. A removed
+//! member learns of its removal from the peers that it still dials.
 //!
-//! Messages travel as the bytes of the wire. One task carries everything; it decides at the moment of sending what will happen to a message, and at the moment of arrival
-//! whether somebody is there. As from the real transport, a sender hears of some of what was lost, not of all. Bounded: a way that holds too much takes no more.
+//! Messages travel in wire format, and one task delivers all of them. Faults are chosen when a message is sent, and
+//! whether the receiver is present is decided on arrival. As with the real transport, the sender is notified of some
+//! losses, but not all. Each link is bounded and drops messages when it is full.
 
 mod wire;
 
@@ -45,18 +47,18 @@ use crate::timeline::TraceEvent;
 
 /// The default of `--initial-cluster-token`.
 const TOKEN: &str = "etcd-cluster";
-/// In a thousand losses on the way, of how many the sender hears.
+/// Per-mille chance that the sender is notified of a lost message.
 const HEARD_OF: u64 = 300;
-/// The longest way of a stray message, in milliseconds.
+/// Maximum extra delay of a stray message.
 const STRAY_MILLIS_MAX: u64 = 4_000;
-/// By how much longer the way of an overtaken message is at most, in microseconds.
+/// Maximum extra delay of a reordered message.
 const REORDER_MICROS_MAX: u64 = 30_000;
-/// How long a slot of arrivals is.
+/// Packets that are due within the same window are delivered together.
 const SLOT: Duration = Duration::from_millis(1);
-/// The pause between two attempts of a member to hear others that do not speak to it.
+/// How often a member redials its peers.
 const DIAL_PAUSE: Duration = Duration::from_millis(500);
 
-/// The network. Clones share it.
+/// A handle to the simulated network. Clones share the same state.
 #[derive(Clone)]
 pub struct Net {
     inner: Arc<Mutex<Inner>>,
@@ -70,10 +72,10 @@ struct Inner {
     dice: Entropy,
     sockets: Vec<Socket>,
     cut: BTreeSet<(usize, usize)>,
-    /// When the newest message of each way arrives, and how many are under way, from each place to each.
+    /// The state of each directed link, indexed by source slot and then by destination slot.
     ways: Vec<Vec<Way>>,
     queue: BTreeMap<(Duration, u64), Packet>,
-    /// When the carrier looks at it next, unless it is woken.
+    /// When the delivery task next polls the queue, unless it is woken earlier.
     looks_at: Duration,
     sent: u64,
     trace: Trace,
@@ -89,7 +91,7 @@ struct Socket {
     is_paused: bool,
     held: Vec<Packet>,
     receiver_handle: Option<SnapshotReceiverHandle>,
-    /// Where it reaches whom.
+    /// The slot at which this member reaches each peer.
     peers: BTreeMap<MemberId, usize>,
     directory: Option<Directory>,
     housed: Option<(ServerContext<SimBackend>, NodeHandle)>,
@@ -101,33 +103,33 @@ struct Way {
     under_way: usize,
 }
 
-/// A member at its place.
+/// A member and its slot.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 struct End {
     place: usize,
     id: MemberId,
 }
 
-/// Something on its way.
+/// A message or notification in flight.
 struct Packet {
     from: End,
     to: End,
     content: Content,
-    /// Of the message that it is; zero for whatever else is told.
+    /// The message's sequence number, or zero for a notification.
     number: u64,
 }
 
 enum Content {
     Bytes(Bytes),
-    /// The own machine tells that something did not reach this member.
+    /// Local notification that a message did not reach this member.
     Unreachable(MemberId),
-    /// Another one tells that the receiver was removed.
+    /// A peer reports that the receiver was removed from the cluster.
     Removed,
-    /// It tells how the way of a snapshot to this member ended.
+    /// Local notification of whether this member received a snapshot.
     SnapshotEnded(MemberId, bool),
 }
 
-/// What became of a message.
+/// The result of sending or delivering a message.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Fate {
     Sent,
@@ -141,7 +143,7 @@ enum Fate {
 }
 
 impl Fate {
-    /// Its word in a diagram.
+    /// The label shown in the timeline.
     const fn word(self) -> &'static str {
         match self {
             Self::Sent => "sent",
@@ -156,14 +158,15 @@ impl Fate {
     }
 }
 
-/// When the carrier looks at what is due then: parcels of one slot arrive together, in their order, and a driver takes them in one turn.
+/// Rounds a due time up to the end of its batch window. Packets in one window arrive together and in order, so a driver
+/// handles them in one step.
 fn slot(due: Duration) -> Duration {
     let slots = due.as_nanos() / SLOT.as_nanos() + 1;
     SLOT * u32::try_from(slots).unwrap_or(u32::MAX)
 }
 
 impl Net {
-    /// A network of so many places where nobody is yet.
+    /// Creates a network whose slots are all empty.
     #[must_use]
     pub fn new(options: &ClusterOptions, seed: u64, ledger: Ledger, trace: Trace) -> Self {
         let places = options.places();
@@ -187,45 +190,45 @@ impl Net {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How many places there are.
     #[must_use]
     pub fn places(&self) -> usize {
         self.look().sockets.len()
     }
 
-    /// Who is there, or was there last.
+    /// Returns the current or most recent member of every slot that has had one.
     #[must_use]
     pub fn ids(&self) -> Vec<MemberId> {
         self.look().sockets.iter().map(|socket| socket.id).filter(|id| id.0 != 0).collect()
     }
 
-    /// Who is at `place`, or was there last; zero for nobody.
+    /// Returns the current or most recent member at `place`, or zero if there has been none.
     #[must_use]
     pub fn id_at(&self, place: usize) -> MemberId {
         self.look().sockets[place].id
     }
 
-    /// Whether the member at `place` was told of nobody else.
+    /// Whether the member at `place` knows no peers.
     #[must_use]
     pub fn knows_nobody(&self, place: usize) -> bool {
         self.look().sockets[place].peers.is_empty()
     }
 
-    /// Where the member of this URL has its place.
+    /// Returns the slot with this peer URL.
     #[must_use]
     pub fn place_of(&self, url: &str) -> Option<usize> {
         (0..self.places()).find(|place| peer_url(*place) == url)
     }
 
-    /// The first thing that a member said which no member may say.
+    /// Checks that all delivered messages were valid.
     ///
     /// # Errors
-    /// There is one.
+    /// The violation for the first invalid message.
     pub fn check(&self) -> Result<(), Violation> {
         self.look().violation.clone().map_or(Ok(()), Err)
     }
 
-    /// A new life of the member at `place`: its line. The stores that others send go to `receiver_handle`; `others` are those whom one that joins was told of.
+    /// Connects a new incarnation of the member at `place`. Incoming snapshots go to `receiver_handle`. For a joining
+    /// member, `others` lists the existing members.
     #[must_use]
     pub fn join(
         &self,
@@ -248,18 +251,18 @@ impl Net {
         Peers { transport, arrivals, directory, first }
     }
 
-    /// Others may ask the member at `place`.
+    /// Makes the member at `place` available for non-Raft calls.
     pub fn house(&self, place: usize, member: ServerContext<SimBackend>, node: NodeHandle) {
         self.look().sockets[place].housed = Some((member, node));
     }
 
-    /// Who is there, if somebody is.
+    /// Returns the server and node at `place`, if a member is running there.
     #[must_use]
     pub fn housed(&self, place: usize) -> Option<(ServerContext<SimBackend>, NodeHandle)> {
         self.look().sockets[place].housed.clone()
     }
 
-    /// Shows everybody who is there, and where.
+    /// Calls `visit` with the slot and server of every running member.
     pub fn visit(&self, mut visit: impl FnMut(usize, &ServerContext<SimBackend>)) {
         for (place, socket) in self.look().sockets.iter().enumerate() {
             if let Some((member, _)) = &socket.housed {
@@ -268,19 +271,19 @@ impl Net {
         }
     }
 
-    /// Nobody is at `place` any more.
+    /// Disconnects the member at `place`.
     pub fn leave(&self, place: usize) {
         let mut inner = self.look();
         let socket = &mut inner.sockets[place];
         *socket = Socket { id: socket.id, ..Socket::default() };
     }
 
-    /// The member at `place` takes nothing.
+    /// Stops delivery to the member at `place`.
     pub fn pause(&self, place: usize) {
         self.look().sockets[place].is_paused = true;
     }
 
-    /// It does again, and first what waited for it.
+    /// Resumes delivery, starting with the packets buffered during the pause.
     pub fn resume(&self, place: usize) {
         let mut inner = self.look();
         let socket = &mut inner.sockets[place];
@@ -291,14 +294,14 @@ impl Net {
         self.wake(inner);
     }
 
-    /// Messages fare like this from now on.
+    /// Sets the faults that apply to messages from now on.
     pub fn set_weather(&self, weather: NetworkFaults) {
         let mut inner = self.look();
         inner.weather = weather;
         inner.trace.line(|| format!("weather: {weather:?}"));
     }
 
-    /// Closes these ways, from one place to another.
+    /// Blocks exactly these directed links, given as `(from, to)` slots.
     pub fn cut(&self, ways: &[(usize, usize)]) {
         let mut inner = self.look();
         inner.trace.line(|| format!("cut: {ways:?}"));
@@ -306,7 +309,7 @@ impl Net {
         inner.cut = ways.iter().copied().collect();
     }
 
-    /// Opens all ways.
+    /// Unblocks all links.
     pub fn mend(&self) {
         let mut inner = self.look();
         inner.trace.line(|| "mended".to_owned());
@@ -314,7 +317,7 @@ impl Net {
         inner.cut.clear();
     }
 
-    /// The way of a call between two members, which is no message of Raft. `None`: it does not arrive.
+    /// Simulates one direction of a non-Raft call between two members. Returns `None` if it is lost.
     pub async fn cross(&self, from: usize, to: usize) -> Option<()> {
         let delay = {
             let mut inner = self.look();
@@ -334,7 +337,7 @@ impl Net {
     fn send(&self, from: usize, to: MemberId, message: &Message) {
         let mut inner = self.look();
         let from = inner.end(from);
-        // Logs that contradict each other make members talk without end.
+        // Members with conflicting logs would exchange messages forever.
         if !self.ledger.on_said(from.id, to, message) {
             return;
         }
@@ -363,7 +366,7 @@ impl Net {
         self.wake(inner);
     }
 
-    /// Tells the member at `place` something about its own doings, a little later.
+    /// Delivers a local notification to the member at `place` after a short delay.
     fn tell(&self, place: usize, content: Content) {
         let mut inner = self.look();
         let (at, own) = (now() + inner.draw_delay(), inner.end(place));
@@ -371,7 +374,7 @@ impl Net {
         self.wake(inner);
     }
 
-    /// Lets the carrier look at the queue, if what was put there is due before it would.
+    /// Wakes the delivery task if a packet is due before its next poll.
     fn wake(&self, inner: MutexGuard<'_, Inner>) {
         let is_early = inner.queue.first_key_value().is_some_and(|(key, _)| slot(key.0) < inner.looks_at);
         drop(inner);
@@ -380,7 +383,7 @@ impl Net {
         }
     }
 
-    /// Carries what is under way, for ever.
+    /// The delivery task. Never returns.
     pub async fn run(self) {
         let (mut dial, mut alarm) = (now() + DIAL_PAUSE, Alarm::default());
         loop {
@@ -413,14 +416,15 @@ impl Inner {
         End { place, id: self.sockets[place].id }
     }
 
-    /// Where a member is reached from `place`: at the address that it was told, or, if it was told none, where it was heard from.
+    /// Resolves a member as seen from `place`: to its known address or, if there is none, to the slot that it sends
+    /// from.
     fn route(&self, place: usize, to: MemberId) -> Option<End> {
         let heard = || self.sockets.iter().position(|socket| socket.id == to);
         let place = self.sockets[place].peers.get(&to).copied().or_else(heard)?;
         Some(End { place, id: to })
     }
 
-    /// Everybody tries to hear whom it knows, and who was removed is told so.
+    /// Every member dials its peers. A removed member is notified of its removal.
     fn dial(&mut self) {
         for place in 0..self.sockets.len() {
             let (own, socket) = (self.end(place), &self.sockets[place]);
@@ -461,9 +465,9 @@ impl Inner {
         Duration::from_micros(self.dice.draw(min, max))
     }
 
-    /// Sends a message on its way, or two.
+    /// Queues a message, and possibly a duplicate.
     fn dispatch(&mut self, from: End, to: End, bytes: &Bytes, message: &Message) {
-        // A proposal that came twice would be carried out twice: no transport, ours or etcd's, sends one again.
+        // A duplicated proposal would be applied twice. Neither our transport nor etcd's resends proposals.
         let may_repeat = !matches!(message, Message::Propose { .. });
         let number = self.sent;
         let copies = 1 + u64::from(chance(&mut self.dice, self.weather.repeat) && may_repeat);
@@ -510,7 +514,7 @@ impl Inner {
             Content::Unreachable(member) => Incoming::Unreachable { member },
             Content::SnapshotEnded(to, is_received) => Incoming::SnapshotSent { to, is_received },
             Content::Removed => Incoming::Removed { by: from.id },
-            // Whoever was removed is not listened to; it is told so when it asks for a stream.
+            // Messages from a removed member are dropped. It learns of its removal when it requests a stream.
             Content::Bytes(_) if socket.has_removed(from.id) => return self.note(way, number, Fate::Removed),
             Content::Bytes(bytes) => match said(bytes, from.id, to.id) {
                 Ok(message) => Incoming::Message { from: from.id, message },
@@ -521,12 +525,12 @@ impl Inner {
                 }
             },
         };
-        // Who takes nothing up any more loses what comes: the real one leaves it to the sender's queue, which is bounded.
+        // A full inbox drops the message. The real transport leaves it in the sender's bounded queue.
         let is_in = inbox.offer(incoming);
         self.note(way, number, if is_in { Fate::Arrived } else { Fate::Full });
     }
 
-    /// Films a message that leaves, and its end if that is here.
+    /// Adds a sent message to the timeline, and its outcome if it is dropped at the sender.
     fn film(&self, number: u64, fate: Fate, sent: impl FnOnce() -> TraceEvent) {
         self.trace.show(sent);
         if fate != Fate::Sent {
@@ -546,7 +550,7 @@ impl Socket {
     }
 }
 
-/// The ids of the founders, by their places.
+/// Returns the IDs of the initial members, indexed by slot.
 #[must_use]
 pub fn founding_ids(members: usize) -> Vec<MemberId> {
     let named = parse_members(&initial_cluster(members)).expect("these URLs are lawful");
@@ -555,7 +559,7 @@ pub fn founding_ids(members: usize) -> Vec<MemberId> {
     (0..members).map(|place| id_at(place).expect("each has its place").id).collect()
 }
 
-/// What these bytes say, if a member could have said it.
+/// Decodes a Raft message and checks that it is valid on this link.
 fn said(bytes: Bytes, remote: MemberId, local: MemberId) -> Result<Message, String> {
     let received: Received = codec::read(bytes).map_err(|error| error.to_string())?;
     let said = received.over_link(remote, local).map_err(|dropped| dropped.to_string())?;

@@ -1,4 +1,4 @@
-//! A member's place in a cluster: its name and address, its line to the others, and who looks at its engine.
+//! A member's identity in a simulated cluster: its name, address, peer connection and Raft probe.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -19,18 +19,17 @@ use crate::check::bounds::raft_log::RaftLogOracle;
 use crate::check::consensus::{Eye, Ledger};
 use crate::store::SimBackend;
 
-/// The place.
+/// The cluster configuration of one member.
 #[derive(Clone)]
 pub struct NodeConfig {
-    /// Counted from zero.
+    /// The member's zero-based slot in the network.
     pub place: usize,
-    /// How many members found the cluster: those at the first places.
+    /// The number of initial members. They occupy the first slots.
     pub founders: usize,
-    /// Whether members ask before they stand for election.
+    /// Whether Raft pre-vote is enabled.
     pub pre_vote: bool,
-    /// What is between the members.
     pub net: Net,
-    /// What was seen of their engines.
+    /// The observed Raft state of all members.
     pub ledger: Ledger,
 }
 
@@ -41,7 +40,7 @@ pub fn ip(place: usize) -> IpAddr {
     Ipv4Addr::new(10, 0, 0, last).into()
 }
 
-/// Where other members find it.
+/// The peer URL of the member at `place`.
 #[must_use]
 pub fn peer_url(place: usize) -> String {
     format!("http://{}:2380", ip(place))
@@ -53,34 +52,32 @@ pub fn name(place: usize) -> String {
     format!("m{place}")
 }
 
-/// `--initial-cluster` of so many members.
+/// The value of `--initial-cluster` for this many members.
 #[must_use]
 pub fn initial_cluster(members: usize) -> String {
     (0..members).map(|place| format!("{}={}", name(place), peer_url(place))).collect::<Vec<_>>().join(",")
 }
 
 impl NodeConfig {
-    /// The member's name.
     #[must_use]
     pub fn name(&self) -> String {
         name(self.place)
     }
 
-    /// Its address.
     #[must_use]
     pub fn ip(&self) -> IpAddr {
         ip(self.place)
     }
 
-    /// The flags that tell it who it is, as a founder.
+    /// The command-line flags for starting as an initial member.
     #[must_use]
     pub fn words(&self) -> Vec<String> {
-        // Whoever comes later is told other flags when it comes.
+        // A member in a spare slot gets different flags when it joins.
         let founders = self.founders.max(self.place + 1);
         self.words_of(&initial_cluster(founders), "new")
     }
 
-    /// The flags of one that joins these members, itself among them.
+    /// The command-line flags for joining an existing cluster. `members` includes this member.
     #[must_use]
     pub fn joining_words(&self, members: &[Member]) -> Vec<String> {
         let urls = members.iter().filter_map(|member| member.peer_urls.first());
@@ -100,7 +97,8 @@ impl NodeConfig {
         .into()
     }
 
-    /// A new life's line to the others; the stores that they send go to `receiver_handle`. One that joins was told of `others`.
+    /// Connects a new incarnation to its peers. Incoming snapshots go to `receiver_handle`. For a joining member,
+    /// `others` lists the existing members.
     #[must_use]
     pub fn line(
         &self,
@@ -113,7 +111,7 @@ impl NodeConfig {
         (peers, Arc::new(SimForward::new(self.net.clone(), self.place)))
     }
 
-    /// The member is there, on `node`: others may ask it, and its engine is looked at.
+    /// Registers the member, which runs on `node`, for non-Raft calls, and attaches the oracles' probe to its driver.
     #[must_use]
     pub fn take<B: Backend>(
         &self,
@@ -126,15 +124,15 @@ impl NodeConfig {
         driver.with_probe(RaftLogOracle::before(eye, member.driver().memory()))
     }
 
-    /// The first thing that members did and must not do.
+    /// Checks the consensus invariants and the validity of peer messages.
     ///
     /// # Errors
-    /// There is one.
+    /// The first violation that was observed.
     pub fn check(&self) -> Result<(), Violation> {
         self.ledger.check().and_then(|()| self.net.check())
     }
 
-    /// It is gone.
+    /// Disconnects the member and ends its incarnation.
     pub fn leave(&self) {
         self.net.leave(self.place);
         self.ledger.end(self.place);

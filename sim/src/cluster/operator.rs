@@ -1,7 +1,10 @@
-//! An operator who changes who belongs to the cluster while everybody else works, as a client does: members join, with a vote or without, are promoted, leave, and are replaced when their machines are lost.
+//! A simulated operator that changes the membership through the client API during the workload.
 //!
-//! What came of a request shows in the members' own tables, not in its answer, which may be lost. At most one machine is lost at a time, and while one is, nothing else is asked for
-//! but to remove its member; so a majority of every cluster that can come of it has its disks.
+//! It adds voters and learners, promotes and removes members, and replaces members whose machines are lost. A response
+//! may be lost, so the operator reads the result of a request from the members' own membership tables.
+//!
+//! At most one machine is lost at a time, and until its member is removed, that removal is the only request. A quorum
+//! of every configuration that can result therefore still has its disks.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,26 +31,25 @@ use crate::options::{chance, dice_of, pick};
 use crate::orders::Order;
 use crate::record::Trace;
 
-/// How long an answer may take.
+/// Timeout of one membership request.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// How long a request without an answer may still have an effect: longer than any message is under way.
+/// How long a request without a response may still take effect. Longer than any message is in flight.
 const DOUBT: Duration = Duration::from_secs(20);
-/// The time between two looks at the members' tables once everything is healed, and for how long they must be in order.
+/// After healing: how often the membership tables are polled, and how long they must remain stable.
 const LOOK: Duration = Duration::from_millis(300);
 const IN_ORDER: Duration = Duration::from_secs(5);
 
-/// What is at a place.
+/// The operator's view of a slot.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Berth {
-    /// Nobody that belongs to the cluster.
+    /// No cluster member uses the slot.
     Vacant,
-    /// This member.
     Holds(MemberId),
     /// This member's machine was lost.
     Lost(MemberId),
 }
 
-/// What the operator may do.
+/// An action that the operator can take.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Deed {
     AddVoter,
@@ -59,17 +61,17 @@ pub(super) enum Deed {
     Update,
 }
 
-/// The operator.
+/// Changes the membership, and starts the members that join.
 pub(crate) struct Operator {
     link: Link,
     net: Net,
     berths: Vec<Berth>,
     orders: Vec<mpsc::UnboundedSender<Order>>,
     founders: Vec<MemberId>,
-    /// Who is known to have left for good.
+    /// Members that are known to have been removed.
     removed: BTreeSet<MemberId>,
     operations: Operations,
-    /// Until when a request without an answer may still have an effect.
+    /// Until this time, a request without a response may still take effect.
     doubt: Instant,
     dice: Entropy,
     trace: Trace,
@@ -78,7 +80,8 @@ pub(crate) struct Operator {
 type Answered = Result<(), Status>;
 
 impl Operator {
-    /// The one of a run, who gives these orders to whoever looks after the members.
+    /// Creates the operator of a run. `orders` has one channel per slot, to the task that supervises that slot's
+    /// member.
     pub(crate) fn new(context: &ClientContext, net: Net, orders: Vec<mpsc::UnboundedSender<Order>>) -> Self {
         let options = &context.options;
         let founders = founding_ids(options.cluster.members);
@@ -97,7 +100,7 @@ impl Operator {
         }
     }
 
-    /// Works until everything is healed, then brings the cluster in order, and says so.
+    /// Changes the membership until all faults are healed, then waits for it to stabilize and sets `is_settled`.
     pub(crate) async fn run(mut self, is_healed: Arc<AtomicBool>, is_settled: Arc<AtomicBool>) {
         let millis = self.operations.change_millis;
         while millis > 0 && !is_healed.load(Ordering::Relaxed) {
@@ -122,7 +125,8 @@ impl Operator {
         is_settled.store(true, Ordering::Relaxed);
     }
 
-    /// Does one thing after the other, each until the members' tables show it: somebody joins as a learner, is promoted, this member leaves.
+    /// Performs the actions in order, retrying each until the membership tables reflect it: add a learner, promote it,
+    /// and remove `leaves`.
     pub(super) async fn follow(mut self, deeds: [Deed; 3], leaves: MemberId) {
         for deed in deeds {
             while !self.is_done(deed, leaves) {
@@ -141,7 +145,7 @@ impl Operator {
         }
     }
 
-    /// Whether all members that are there know that something was done.
+    /// Whether all running members have applied the action.
     fn is_done(&self, deed: Deed, leaves: MemberId) -> bool {
         let tables = self.tables();
         let has_learner = |table: &Membership| table.iter().any(|member| member.is_learner);
@@ -157,13 +161,13 @@ impl Operator {
         self.berths.iter().find_map(|berth| if let Berth::Lost(id) = berth { Some(*id) } else { None })
     }
 
-    /// The tables of all members that are there, and of which cluster.
+    /// Returns the cluster ID and membership table of every running member.
     fn tables(&self) -> Vec<(ClusterId, Arc<Membership>)> {
         let housed = (0..self.berths.len()).filter_map(|place| self.net.housed(place));
         housed.map(|(member, _)| (ClusterId(member.identity().cluster), member.store().membership())).collect()
     }
 
-    /// Learns what came of all requests. Starts who joined, and says whether there was nothing to do.
+    /// Updates the slots from the membership tables and starts newly added members. Returns true if nothing changed.
     fn look_around(&mut self) -> bool {
         let tables = self.tables();
         let mut was_in_order = true;
@@ -194,7 +198,7 @@ impl Operator {
         was_in_order
     }
 
-    /// Somebody to ask.
+    /// Picks the slot of a random running member.
     fn somebody(&mut self) -> Option<usize> {
         let there: Vec<usize> = (0..self.berths.len()).filter(|place| self.net.housed(*place).is_some()).collect();
         (!there.is_empty()).then(|| pick(&mut self.dice, &there))
@@ -208,18 +212,18 @@ impl Operator {
         let present = table.iter().filter(|member| !self.removed.contains(&member.id));
         let (voters, learners): (Vec<_>, Vec<_>) = present.partition(|member| !member.is_learner);
         if voters.is_empty() {
-            // It joins, and has heard of nobody yet.
+            // The member is still joining and has not learned the membership yet.
             return;
         }
         let vacant = (0..self.berths.len()).find(|place| self.berths[*place] == Berth::Vacant);
         let deeds = [AddVoter, AddLearner, Promote, Promote, Remove, RemoveLeader, Lose, Update];
-        // Two at once: the leader must carry out one after the other.
+        // Send two changes concurrently. The leader must serialize them.
         if chance(&mut self.dice, self.operations.at_once) {
             let id = voters[0].id;
             drop(self.ask(asked, Update, id, voters[0].peer_urls[0].clone()));
         }
         let deed = pick(&mut self.dice, &deeds);
-        // One more may be gone than is known here.
+        // An indeterminate request may have removed one more voter than this table shows.
         let doubtful = usize::from(Instant::now() < self.doubt);
         let may_remove = voters.len() > self.operations.voters_min + doubtful;
         let any = voters[self.dice.draw(0, voters.len() as u64 - 1) as usize];
@@ -231,7 +235,7 @@ impl Operator {
             (Lose, _) if voters.len() > 2 && self.bears_loss_of(any.id, &voters) => {
                 return self.lose(any.id, &table, member.identity().cluster);
             }
-            // Where a mistake would show most: a learner must stay one.
+            // Prefer a learner, where a bug would be most visible: an update must not make it a voter.
             (Update, _) => {
                 let updated = learners.first().unwrap_or(&any);
                 (updated.id, updated.peer_urls[0].clone())
@@ -242,7 +246,7 @@ impl Operator {
         self.wait((deed, id), asking).await;
     }
 
-    /// A request to the member at a place, or to another one if nobody is there.
+    /// Sends a request to the member in a slot, or to another member if that one is down.
     fn ask(&self, at: usize, deed: Deed, MemberId(id): MemberId, url: String) -> JoinHandle<Answered> {
         let link = self.link.clone();
         link.go_to(at);
@@ -264,7 +268,8 @@ impl Operator {
 
     async fn wait(&mut self, (deed, id): (Deed, MemberId), asking: JoinHandle<Answered>) {
         let answered = tokio::time::timeout(PATIENCE, asking).await;
-        // Whoever was asked may be gone. The error would name the task, by a number that no seed decides.
+        // The target member may have died. Discard the `JoinError`, because it contains a task ID that does not depend
+        // on the seed.
         let answered = answered.map(Result::ok).ok().flatten();
         self.trace.line(|| format!("operator: {deed:?} {id}: {answered:?}"));
         match (deed, answered) {
@@ -280,8 +285,9 @@ impl Operator {
         self.wait((Deed::Remove, id), asking).await;
     }
 
-    /// Whether all other voters run and know of each other. A change holds from when it is applied, as in etcd: until all have applied the removal of one, it counts
-    /// in the majority of those who have not, and the loss of another would be the second.
+    /// Whether all other voters are running and agree on the set of voters. As in etcd, a configuration change takes
+    /// effect when it is applied. A removed member still counts toward the quorum of members that have not applied its
+    /// removal, so losing another machine before then would be a second failure.
     fn bears_loss_of(&self, id: MemberId, voters: &[&detcd_core::membership::Member]) -> bool {
         let mut others = voters.iter().map(|voter| voter.id).filter(|other| *other != id);
         let knows_all = |other: MemberId| {
@@ -294,7 +300,7 @@ impl Operator {
         others.all(|other| knows_all(other) == Some(true))
     }
 
-    /// Loses a member's machine, if nothing else is under way.
+    /// Destroys a member's machine, unless an earlier request may still take effect.
     fn lose(&mut self, id: MemberId, table: &Membership, cluster: u64) {
         let Some(place) = self.berths.iter().position(|berth| *berth == Berth::Holds(id)) else { return };
         if Instant::now() < self.doubt {

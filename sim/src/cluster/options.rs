@@ -1,4 +1,4 @@
-//! What a cluster run is, besides what every run is.
+//! Options that are specific to cluster runs.
 
 use detcd_io::copier::Format;
 use detcd_io::entropy::Entropy;
@@ -8,56 +8,56 @@ use crate::clients::keys::Crowd;
 use crate::options::{MemberOptions, Options, SWEEP_ROWS, chance, dice_of, draw_overlay_max, pick};
 use crate::store::ROW_BYTES;
 
-/// Entries that stay in memory for slow members: so many that no run forgets any, as by default, and so few that members need stores, but more than are written while one is on its way.
+/// Numbers of entries kept in memory for slow followers. With the default, no run compacts any. The smaller values
+/// force snapshots, but exceed the number of entries written while a snapshot is in transit.
 const CATCH_UP: [u64; 4] = [5_000, 5_000, 1_000, 200];
-/// Entries that no run has: nobody takes a snapshot of its log, so that nobody needs one of another member.
+/// An entry count that no run reaches. No member then snapshots its Raft log, so none needs a snapshot from a peer.
 const NO_SNAPSHOTS: u64 = 1_000_000;
 
-/// Entries between two log snapshots of a member.
+/// Numbers of entries between two Raft log snapshots.
 const SNAPSHOT: [u64; 4] = [20, 100, 500, NO_SNAPSHOTS];
-/// Election timeouts that may be mixed, in milliseconds: the least time to live of a lease, which members must agree on, is the same for all of them.
+/// Election timeouts that can be mixed in one cluster. All yield the same minimum lease TTL, on which members must
+/// agree.
 const ELECTION: [u64; 4] = [800, 1_000, 1_000, 1_300];
-/// A quota that no run reaches, for members that have none where others do.
+/// A quota that no run reaches. It stands for no quota in a cluster where other members have one.
 const NO_QUOTA: u64 = 1 << 40;
 
-/// How many members there are, and what goes wrong between them.
+/// The cluster size and the faults injected between members.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct ClusterOptions {
-    /// How many.
+    /// The number of initial members.
     pub members: usize,
-    /// What may happen to any message while there is trouble.
+    /// Per-message faults during the fault injection phase.
     pub weather: NetworkFaults,
-    /// What may happen to all messages between some of them.
     pub storms: PartitionOptions,
-    /// The mean of milliseconds between two crashes of most or all members at once; zero for none.
+    /// Mean interval between simultaneous crashes of most or all members. Zero disables them.
     pub blackout_millis: u64,
-    /// Whether members ask before they stand for election.
+    /// Whether Raft pre-vote is enabled.
     pub pre_vote: bool,
-    /// The mean of milliseconds between two requests to move the leadership; zero for none.
+    /// Mean interval between leadership transfer requests. Zero disables them.
     pub move_millis: u64,
-    /// What is wrong with clocks.
     pub clocks: Clocks,
-    /// What an operator does to the membership.
     pub operations: Operations,
-    /// What the settings of each member are drawn from, if they are not the same for all.
+    /// If set, members have different settings, which are drawn from this seed.
     pub mixed: Option<u64>,
-    /// Whether the disk of one follower stays slow when everything else is healed.
+    /// Whether one follower's disk stays slow after all other faults are healed.
     pub has_laggard: bool,
-    /// What members are sent stores as; without one, every other member takes rows.
+    /// The format of snapshots sent to members. With `None`, members with an even ID receive rows and the others bbolt
+    /// files.
     pub snapshot_format: Option<Format>,
 }
 
-/// Clocks of members.
+/// Clock drift and wall clock jumps.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Clocks {
-    /// By how many thousandths a member's heartbeats are off at most.
+    /// Maximum deviation of a member's heartbeat interval, in per mille.
     pub drift: u64,
-    /// By how many milliseconds the wall clock is off at most when a member starts.
+    /// Maximum wall clock offset when a member starts.
     pub jump_millis: u64,
 }
 
 impl Clocks {
-    /// They are right.
+    /// Accurate clocks.
     pub const RIGHT: Self = Self { drift: 0, jump_millis: 0 };
 
     fn draw(dice: &mut Entropy) -> Self {
@@ -65,55 +65,56 @@ impl Clocks {
     }
 }
 
-/// Changes of the membership.
+/// Options for the operator's membership changes.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Operations {
-    /// The mean of milliseconds between two of them; zero for none.
+    /// Mean interval between changes. Zero disables them.
     pub change_millis: u64,
-    /// In a thousand, to how many another one is added at the same moment.
+    /// Per-mille chance that a second change is requested concurrently.
     pub at_once: u64,
-    /// Voters that are left at least when one is removed. At least two: if the last of two voters does not hear that the other one's removal is committed, it waits for it for ever.
+    /// Minimum number of voters left after a removal. Must be at least two: if the remaining one of two voters never
+    /// learns that the other's removal is committed, it waits for that voter forever.
     pub voters_min: usize,
-    /// Machines for members that join.
+    /// The number of spare machines for joining members.
     pub spares: usize,
 }
 
-/// What may happen to any message. Chances are in a thousand.
+/// Faults that can affect any message. Chances are in per mille.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct NetworkFaults {
-    /// The shortest and the longest way, in microseconds.
+    /// Minimum and maximum latency.
     pub delay_micros: (u64, u64),
-    /// How many are lost.
+    /// Chance that a message is dropped.
     pub loss: u64,
-    /// How many come twice.
+    /// Chance that a message is delivered twice.
     pub repeat: u64,
-    /// How many are overtaken by what was sent later.
+    /// Chance that a message is delayed so that later ones can overtake it.
     pub reorder: u64,
-    /// How many arrive seconds later, if at all.
+    /// Chance that a message arrives seconds late, if at all.
     pub stray: u64,
-    /// How many stores arrive cut short, or as something else.
+    /// Chance that a snapshot is truncated or corrupted.
     pub spoil: u64,
-    /// Whether what is sent to a paused member waits for it.
+    /// Whether messages to a paused member are buffered instead of dropped.
     pub holds_paused: bool,
 }
 
-/// Cuts.
+/// Options for network partitions.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct PartitionOptions {
-    /// The mean of milliseconds between two cuts; zero for none.
+    /// Mean interval between partitions. Zero disables them.
     pub cut_millis: u64,
-    /// The longest cut, in milliseconds.
+    /// Maximum duration of a partition.
     pub longest_millis: u64,
-    /// In a thousand, how many are about the leader.
+    /// Per-mille chance that a partition targets the leader.
     pub at_leader: u64,
-    /// In a thousand, how many come and go many times a second.
+    /// Per-mille chance that a partition flaps several times per second.
     pub flaps: u64,
-    /// In a thousand, how many take members away one after the other, and give them back in another order.
+    /// Per-mille chance that a partition isolates members one at a time and reconnects them in a different order.
     pub swizzles: u64,
 }
 
 impl NetworkFaults {
-    /// Messages arrive soon, once, and in order.
+    /// Messages arrive promptly, exactly once and in order.
     pub const FAIR: Self =
         Self { delay_micros: (50, 800), loss: 0, repeat: 0, reorder: 0, stray: 0, spoil: 0, holds_paused: true };
 
@@ -129,7 +130,7 @@ impl NetworkFaults {
         }
     }
 
-    /// Whether no message is harmed, and none is late by more than a leader would notice.
+    /// Whether no message is lost, or delayed long enough for a leader to notice.
     #[must_use]
     pub const fn is_fair(&self) -> bool {
         self.loss == 0 && self.stray == 0 && self.delay_micros.1 <= 5_000
@@ -137,7 +138,7 @@ impl NetworkFaults {
 }
 
 impl PartitionOptions {
-    /// No cuts.
+    /// No partitions.
     pub const NONE: Self = Self { cut_millis: 0, longest_millis: 0, at_leader: 0, flaps: 0, swizzles: 0 };
 
     fn draw(dice: &mut Entropy) -> Self {
@@ -152,7 +153,7 @@ impl PartitionOptions {
 }
 
 impl Operations {
-    /// Nobody comes or goes.
+    /// No membership changes.
     pub const NONE: Self = Self { change_millis: 0, at_once: 0, voters_min: 0, spares: 0 };
 
     fn draw(dice: &mut Entropy) -> Self {
@@ -166,7 +167,7 @@ impl Operations {
 }
 
 impl ClusterOptions {
-    /// A member that is alone.
+    /// A single member without faults.
     pub const ONE: Self = Self {
         members: 1,
         weather: NetworkFaults::FAIR,
@@ -183,14 +184,14 @@ impl ClusterOptions {
 }
 
 impl ClusterOptions {
-    /// Machines for all members that there may be at once.
+    /// The number of machines: the initial members plus the spares.
     #[must_use]
     pub const fn places(&self) -> usize {
         self.members + self.operations.spares
     }
 }
 
-/// Makes a run of one member one of several.
+/// Turns the options of a single-member run into those of a cluster run.
 pub(crate) fn widen(options: &mut Options) {
     let mut dice = dice_of(options.seed, "cluster ");
     options.cluster = ClusterOptions {
@@ -212,14 +213,14 @@ pub(crate) fn widen(options: &mut Options) {
     }
     options.member.snapshot_entries = pick(&mut dice, &SNAPSHOT);
     options.member.catch_up_entries = pick(&mut dice, &CATCH_UP);
-    // Stores for others are made fast enough for them.
+    // Snapshots for peers must be produced fast enough.
     options.member.steps.copy = match options.load.upkeep_millis {
         0 => Chunk::USUAL,
         _ => Chunk { rows: options.member.steps.copy.rows.max(40), ..options.member.steps.copy },
     };
     options.load.clients = options.load.clients.max(4);
     options.load.patience_millis = pick(&mut dice, &[10_000, 2_000, 2_000, 500]);
-    // Each member has them.
+    // These faults are injected into each member separately.
     options.faults.crash_millis = pick(&mut dice, &[0, 0, 6_000, 15_000, 40_000]);
     options.faults.restart_millis = pick(&mut dice, &[0, 200, 2_000, 8_000]);
     options.faults.sync_millis = pick(&mut dice, &[0, 0, 0, 30_000]);
@@ -229,7 +230,8 @@ pub(crate) fn widen(options: &mut Options) {
     options.faults.only_leaders = chance(&mut dice, 300);
     let mut dice_of_stores = dice_of(options.seed, "stores");
     if chance(&mut dice_of_stores, 100) {
-        // Whoever is away for some seconds needs a store, and its machine crashes around it.
+        // A member that is down for a few seconds needs a snapshot, and its machine crashes around the time it receives
+        // one.
         (options.member.snapshot_entries, options.member.catch_up_entries) = (100, 200);
         (options.faults.crash_millis, options.faults.restart_millis) = (6_000, 8_000);
         options.faults.at_stores = pick(&mut dice_of_stores, &[300, 700]);
@@ -241,7 +243,8 @@ pub(crate) fn widen(options: &mut Options) {
         61..=100 => holders_under(options, Leaders::Move),
         _ => {}
     }
-    // Nobody waits for its disk as long as the others are a majority, whoever comes and goes; its own clients wait longer than that takes.
+    // A slow follower requires that the other members always form a quorum, so that no commit waits for its disk, and
+    // that the timeout of its own clients exceeds its latency.
     options.cluster.has_laggard = options.cluster.members >= 3
         && options.cluster.operations == Operations::NONE
         && options.load.patience_millis >= 2_000
@@ -252,16 +255,17 @@ pub(crate) fn widen(options: &mut Options) {
     }
 }
 
-/// What leaders do while leases are all that matters.
+/// The leader fault in a run that focuses on leases.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Leaders {
-    /// They stand still for seconds, and do not know it.
+    /// The leader pauses for seconds without noticing.
     Pause,
-    /// They change, and nothing else is wrong.
+    /// Leadership is transferred, with no other fault.
     Move,
 }
 
-/// Leases under leaders that change: everything else is in order, so that no trouble excuses anything.
+/// Configures a run of lease holders under leader changes. All other faults are disabled, so the oracles make no
+/// allowance for them.
 fn holders_under(options: &mut Options, leaders: Leaders) {
     let holds_paused = options.cluster.weather.holds_paused;
     options.cluster.weather = NetworkFaults { holds_paused, ..NetworkFaults::FAIR };
@@ -276,13 +280,13 @@ fn holders_under(options: &mut Options, leaders: Leaders) {
     options.load.holders = 12;
     (faults.pause_millis, faults.only_leaders, options.cluster.move_millis) = match leaders {
         Leaders::Pause => (3_000, true, 0),
-        // Seldom, so that a lease would have ended long before a leader who knows nothing of it ends it.
+        // Transfers are rare, so that a lease is long overdue before a leader that is unaware of it expires it.
         Leaders::Move => (0, false, 15_000),
     };
 }
 
 impl Options {
-    /// The same with the settings of the member at `place`.
+    /// Returns a copy with the settings of the member at `place`.
     #[must_use]
     pub fn of_member(&self, place: usize) -> Self {
         let mut own = self.clone();
@@ -297,7 +301,7 @@ impl Options {
 }
 
 impl MemberOptions {
-    /// Draws all that members of one cluster need not agree on.
+    /// Redraws all settings that may differ between members of one cluster.
     fn mix(&mut self, dice: &mut Entropy) {
         let drawn = Self::draw(dice);
         self.segment_bytes = drawn.segment_bytes;

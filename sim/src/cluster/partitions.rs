@@ -1,5 +1,7 @@
-//! Cuts that come and go: a member alone, halves, one direction, a bridge, all of it also many times a second; members that go one by one and come back in
-//! another order; and moments in which everybody crashes.
+//! Injects network partitions and cluster-wide crashes.
+//!
+//! A partition isolates one member, splits the cluster in two, blocks one direction or forms a bridge. Any of these may
+//! flap several times per second. A swizzle isolates members one at a time and reconnects them in a different order.
 
 use std::time::Duration;
 
@@ -13,31 +15,31 @@ use crate::leases::LeaseRecorder;
 use crate::machine::{Crash, Machine};
 use crate::options::{Options, chance, dice_of, pick};
 
-/// The shortest cut, in milliseconds.
+/// Minimum duration of a partition.
 const SHORTEST_MILLIS: u64 = 50;
-/// The longest time between two turns of a cut that comes and goes, in milliseconds.
+/// Maximum time between two state changes of a flapping partition.
 const FLAP_MILLIS_MAX: u64 = 400;
-/// The longest time from one member that goes or comes back to the next one, in milliseconds: enough for an election in between.
+/// Maximum time between two steps of a swizzle. Long enough for an election in between.
 const SWIZZLE_MILLIS_MAX: u64 = 2_500;
 
-/// Which ways a cut closes.
+/// The links that a partition blocks.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Shape {
-    /// All ways from and to one member.
+    /// All links to and from one member.
     Alone,
-    /// All ways to it.
+    /// All links to one member.
     Deaf,
-    /// All ways from it.
+    /// All links from one member.
     Mute,
-    /// All ways between two groups.
+    /// All links between two groups.
     Halves,
-    /// One way from one member to another.
+    /// One direction between two members.
     OneWay,
-    /// Both ways between two members, who still meet at a third.
+    /// Both directions between two members, which both still reach a third.
     Bridge,
 }
 
-/// The end of the power, or of the processes, of all members at once, or of all but one.
+/// Injects simultaneous power failures or process crashes into all members, or all but one.
 pub(crate) struct Blackouts {
     machines: Vec<Machine>,
     crashes: Vec<Crash>,
@@ -46,13 +48,12 @@ pub(crate) struct Blackouts {
 }
 
 impl Blackouts {
-    /// Those of a run on these machines.
     pub(crate) fn new(options: &Options, machines: Vec<Machine>) -> Self {
         let dice = dice_of(options.seed, "dark");
         Self { machines, crashes: options.faults.crashes.clone(), millis: options.cluster.blackout_millis, dice }
     }
 
-    /// Lets them come until `end`.
+    /// Injects blackouts until `end`.
     pub(crate) async fn strike(mut self, end: Instant) {
         while self.millis > 0 {
             let next = Instant::now() + Duration::from_millis(self.dice.draw(1, 2 * self.millis));
@@ -68,7 +69,7 @@ impl Blackouts {
     }
 }
 
-/// Who makes cuts.
+/// Injects network partitions and per-message faults.
 pub struct Partitions {
     net: Net,
     ledger: Ledger,
@@ -80,7 +81,7 @@ pub struct Partitions {
 }
 
 impl Partitions {
-    /// A storm over `net`, drawn from `seed`.
+    /// Creates a fault injector for `net` whose choices are drawn from `seed`.
     #[must_use]
     pub fn new(
         seed: u64,
@@ -94,7 +95,7 @@ impl Partitions {
         Self { net, ledger, leases, storms, weather, dice, dice_of_swizzles }
     }
 
-    /// Lets cuts come and go until `end`.
+    /// Creates and heals partitions until `end`.
     pub async fn rage(mut self, end: Instant) {
         self.net.set_weather(self.weather);
         if !self.weather.is_fair() {
@@ -140,7 +141,8 @@ impl Partitions {
         }
     }
 
-    /// Some members, or all, lose their ways one after the other, and get them back in another order (FoundationDB's "swizzle-clogging").
+    /// Isolates some or all members one at a time, then reconnects them in a different order (FoundationDB's
+    /// "swizzle-clogging").
     async fn swizzle(&mut self, end: Instant) {
         let members = self.net.places();
         let group = self.dice_of_swizzles.draw(1, (1 << members) - 1);
@@ -161,14 +163,14 @@ impl Partitions {
         places.swap_remove(self.dice_of_swizzles.draw(0, last) as usize)
     }
 
-    /// Closes all ways from and to these members, and no others, for a moment.
+    /// Blocks exactly the links to and from these members for a random time.
     async fn part(&mut self, away: &[usize], end: Instant) {
         self.net.cut(&ways(self.net.places(), |from, to| away.contains(&from) || away.contains(&to)));
         let pause = Duration::from_millis(self.dice_of_swizzles.draw(1, SWIZZLE_MILLIS_MAX));
         tokio::time::sleep_until((Instant::now() + pause).min(end)).await;
     }
 
-    /// The ways that the next cut closes.
+    /// Picks the links that the next partition blocks.
     fn draw(&mut self) -> Vec<(usize, usize)> {
         use Shape::{Alone, Bridge, Deaf, Halves, Mute, OneWay};
         let members = self.net.places();
@@ -190,7 +192,7 @@ impl Partitions {
     }
 }
 
-/// Those of all ways between so many members that `is_closed` names, from one place to another.
+/// Returns the directed `(from, to)` links among `members` slots for which `is_closed` is true.
 pub(super) fn ways(members: usize, is_closed: impl Fn(usize, usize) -> bool) -> Vec<(usize, usize)> {
     let all = (0..members).flat_map(|from| (0..members).map(move |to| (from, to)));
     all.filter(|&(from, to)| from != to && is_closed(from, to)).collect()

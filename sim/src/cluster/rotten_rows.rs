@@ -1,6 +1,7 @@
-//! Members compare their data, and a bit of one row flips on one of them: is that one named, and nobody else?
+//! Flips a bit in one member's store, and checks that corruption detection identifies that member and no other.
 //!
-//! First the seed's faults and clients come and go while members are compared, and nobody may be accused. Then the row rots, on a follower or on the leader.
+//! First the seed's faults and workload run with the corruption check enabled, which must raise no alarm. Then one row
+//! is corrupted, on a follower or on the leader.
 
 use std::time::Duration;
 
@@ -25,18 +26,18 @@ use crate::overrides::Overrides;
 use crate::record::{Lines, Recorder, Trace};
 use crate::run::{Members as _, on_thread};
 
-/// A short run of the same members throughout, in which nothing is compacted or refused once the clients are gone.
+/// A short run with fixed membership, in which nothing is compacted or rejected after the clients have finished.
 const OVERRIDES: &str = "operations,laggard,quota,retention,crowd,large-values,trouble=10,rate=60";
-/// Between two comparisons.
+/// Interval between corruption checks.
 const PAUSE: Duration = Duration::from_millis(700);
-/// For rows to reach every store.
+/// Time for the rows to reach every member's store.
 const SETTLE: Duration = Duration::from_secs(6);
-/// For the slowest compaction, and a leader to look twice and search.
+/// Time for the slowest compaction, and for the leader to check twice and locate the difference.
 const FOUND_WITHIN: Duration = Duration::from_secs(30);
-/// Rows of which one rots.
+/// The number of rows written. One of them is corrupted.
 const ROWS: u64 = 20;
 
-/// How members are compared.
+/// The corruption check under test.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Check {
     /// `InitialCorruptCheck`.
@@ -47,10 +48,10 @@ pub enum Check {
     Compactions,
 }
 
-/// Plays it, and says whether the row was the leader's.
+/// Runs the scenario and returns whether the corrupt row was on the leader.
 ///
 /// # Errors
-/// A promise was broken.
+/// An invariant was violated.
 pub fn play(seed: u64, check: Check, lines: Lines) -> Result<bool, Violation> {
     let mut options = Overrides::parse(OVERRIDES).expect("known words").of(Kind::Cluster, seed);
     options.cluster.members = options.cluster.members.max(3);
@@ -112,7 +113,7 @@ async fn compact(link: Link, revision: i64) {
     link.compact(&pb::CompactionRequest { revision, physical: false }).await.expect("all is healed");
 }
 
-/// Flips a bit in the stored value of a key. Answers the row's revision.
+/// Flips a bit in the stored value of a key, and returns the row's revision.
 fn rot(machine: &Machine, key: &Bytes, bit: u64) -> i64 {
     let (mut inner, mut revision) = (machine.look(), None);
     for (_, row) in inner.stores.values_mut().filter_map(|tables| tables.get_mut(&Bucket::Key)).flatten() {
@@ -125,7 +126,7 @@ fn rot(machine: &Machine, key: &Bytes, bit: u64) -> i64 {
     revision.expect("the row has reached the store")
 }
 
-/// Every member has the alarm CORRUPT for these, and for nobody else.
+/// Checks that every member has a CORRUPT alarm for exactly these members.
 fn expect_alarms(cluster: &Cluster, wrong: &[MemberId]) -> Result<(), Violation> {
     for (member, _) in (0..cluster.worlds.len()).filter_map(|place| cluster.net.housed(place)) {
         let alarms = member.store().alarms();
@@ -138,7 +139,8 @@ fn expect_alarms(cluster: &Cluster, wrong: &[MemberId]) -> Result<(), Violation>
     Ok(())
 }
 
-/// A sound member starts again beside the one at `place`, and that one does not.
+/// Checks that a healthy member can restart alongside the corrupt member at `place`, and that the corrupt member
+/// cannot.
 async fn expect_no_start(cluster: &mut Cluster, place: usize) -> Result<(), Violation> {
     cluster.worlds[usize::from(place == 0)].crash(Crash::Kill).await;
     cluster.recover().await?;

@@ -1,7 +1,11 @@
-//! Every crash point of what happens between members: one that was away is sent a store and starts on it, another one joins on an empty machine, is promoted, and the first leaves.
+//! Sweeps every crash point of a snapshot transfer and of membership changes.
 //!
-//! As in the [sweep of a life](crate::sweep), the scenario is played once without a crash to count the calls of one machine from the moment on at which the way is open again, then once for
-//! each call. Whoever crashes starts again, the script goes on until the members' tables show all of it, the power of that machine fails once more, and all oracles judge.
+//! In the scenario, an isolated member receives a snapshot and starts from it. A new member then joins on an empty
+//! machine and is promoted, and the first one is removed.
+//!
+//! As in the [single-member sweep](crate::sweep), a run without a crash counts one machine's calls from the moment the
+//! partition heals. The scenario then runs once per call. The crashed member restarts, and the script continues until
+//! the members' tables reflect every step. That machine then loses power again, and all oracles check the run.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -21,32 +25,32 @@ use crate::record::{Lines, Recorder, Trace};
 use crate::run::{end, on_thread};
 use crate::sweep::fate;
 
-/// Operations before anybody is away, while somebody is, and in each act after that.
+/// Client operations before the partition, during it, and in each later phase.
 const OPERATIONS: [u64; 3] = [10, 60, 15];
-/// The time between two looks at the members.
+/// Interval between polls of the members.
 pub(super) const LOOK: Duration = Duration::from_millis(10);
 
-/// Whose machine crashes.
+/// The member whose machine crashes.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Struck {
-    /// That of the member that was away.
+    /// The isolated member, which receives the snapshot.
     Receiver,
-    /// That of the leader, who sends stores and changes the membership.
+    /// The leader, which sends snapshots and changes the membership.
     Sender,
-    /// That of the member that joins.
+    /// The joining member.
     Joiner,
 }
 
-/// What a scenario came to.
+/// The result of one run of the scenario.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Played {
-    /// The calls of the struck machine, from when the way was open again until everybody was in order.
+    /// The target machine's call numbers, from the end of the partition until all members had recovered.
     pub calls: RangeInclusive<u64>,
-    /// Whether the crash came.
+    /// Whether the crash point was reached.
     pub was_struck: bool,
 }
 
-/// Three members that forget soon, and a fourth machine.
+/// Three members that retain few Raft log entries, plus a spare machine.
 #[must_use]
 pub fn scenario() -> Options {
     let mut options = crate::sweep::scenario(false);
@@ -57,10 +61,10 @@ pub fn scenario() -> Options {
     options
 }
 
-/// Plays it with a crash of one machine.
+/// Runs the scenario with a crash of one machine.
 ///
 /// # Errors
-/// A promise was broken.
+/// An invariant was violated.
 pub fn play(
     options: &Options,
     mutant: Option<Mutant>,

@@ -1,47 +1,50 @@
-//! The bytes of one file: as they are read, and what a power cut would leave of them at worst.
+//! The contents of one file: what reads return, and what is guaranteed to survive a power cut.
 //!
-//! The invariant: taking the pending changes back, newest first, makes of what is read what the platters hold – until a sync fails. Then the pages count as
-//! clean although they may be lost, as on Linux: no later sync writes them, what the platters hold is kept apart (`Deceived`), and it shows when the
-//! process is gone. So that an honest sync costs nothing, a change is remembered by what was there before it.
+//! Invariant: until a sync fails, undoing the pending changes, newest first, turns the current bytes into the durable
+//! bytes. Keeping undo records makes a successful sync free.
+//!
+//! After a failed sync, the pages count as clean although they may be lost, as on Linux, and no later sync writes them.
+//! The durable bytes are then tracked separately (`Deceived`), and the loss becomes visible when the process exits.
 
 use detcd_io::entropy::Entropy;
 
 use super::image::ByteLoss;
 
-/// What a disk writes whole or not at all.
+/// The unit that a disk writes atomically.
 const SECTOR_BYTES: u64 = 512;
 
 /// A file's bytes.
 #[derive(Debug, Default)]
 pub struct Content {
     current: Vec<u8>,
-    /// How to take back what no sync covered. Empty after a failed one.
+    /// Undo records for the unsynced changes. Empty after a failed sync.
     undo: Vec<Undo>,
-    /// Since a sync failed.
+    /// Set from a failed sync until the process exits.
     deceived: Option<Deceived>,
-    /// Changes that ever became pending; syncs name the newest that they cover.
+    /// Total number of changes. A sync uses it to identify the newest change that it covers.
     changes: u64,
-    /// The open file that holds the lock.
+    /// The file handle that holds the lock.
     pub holder: Option<u64>,
 }
 
-/// A change, by what was there before it.
+/// The state that a change overwrote.
 #[derive(Debug)]
 struct Undo {
-    /// The length of the file.
+    /// The file length before the change.
     size: u64,
     kind: UndoKind,
 }
 
 #[derive(Debug)]
 enum UndoKind {
-    /// So many bytes were written there, over these.
+    /// `length` bytes were written at `offset`, overwriting `before`.
     Write { offset: u64, length: usize, before: Vec<u8> },
-    /// These were cut off, if any.
+    /// The bytes that the resize truncated, if any.
     Resize { cut: Vec<u8> },
 }
 
-/// What the platters hold while the system believes otherwise.
+/// The bytes actually on disk and the changes still pending. After a failed sync, they no longer add up to what reads
+/// return.
 #[derive(Debug)]
 struct Deceived {
     durable: Vec<u8>,
@@ -55,12 +58,12 @@ enum Change {
 }
 
 impl Content {
-    /// What a reader sees.
+    /// The bytes that a read returns.
     pub fn bytes(&self) -> &[u8] {
         &self.current
     }
 
-    /// Writes, making the file longer where needed.
+    /// Writes `bytes`, extending the file if needed.
     pub fn write(&mut self, offset: u64, bytes: &[u8]) {
         if let Some(deceived) = &mut self.deceived {
             deceived.pending.push(Change::Write { offset, bytes: bytes.to_vec() });
@@ -69,13 +72,13 @@ impl Content {
         self.changes += 1;
     }
 
-    /// Other bytes are there, durably, and nobody wrote them.
+    /// Durably replaces bytes, to simulate silent corruption.
     pub fn set(&mut self, offset: u64, bytes: &[u8]) {
         self.write(offset, bytes);
         self.sync(self.changes);
     }
 
-    /// Cuts the file or adds zeros.
+    /// Truncates the file or extends it with zeros.
     pub fn resize(&mut self, size: u64) {
         if size == self.current.len() as u64 {
             return;
@@ -87,12 +90,12 @@ impl Content {
         self.changes += 1;
     }
 
-    /// What a sync that begins now covers.
+    /// Identifies the changes covered by a sync that starts now.
     pub const fn mark(&self) -> u64 {
         self.changes
     }
 
-    /// A sync that began at `mark` is done.
+    /// Completes a sync that started at `mark`.
     pub fn sync(&mut self, mark: u64) {
         let covered = self.covered(mark);
         match &mut self.deceived {
@@ -105,7 +108,8 @@ impl Content {
         }
     }
 
-    /// A sync that began at `mark` failed: what it covered is written or lost, and nobody will try again.
+    /// Fails a sync that started at `mark`. Each sector that it covered is either written or lost, and is never
+    /// retried.
     pub fn fail_sync(&mut self, mark: u64, entropy: &mut Entropy) {
         let covered = self.covered(mark);
         let mut deceived = self.take_apart();
@@ -115,7 +119,7 @@ impl Content {
         self.deceived = Some(deceived);
     }
 
-    /// The process is gone. After a failed sync the lost pages are dropped: what is read now is what there is.
+    /// Simulates process exit. Pages lost by a failed sync are dropped, so reads no longer return them.
     pub fn end_process(&mut self) {
         self.holder = None;
         let Some(Deceived { durable, pending }) = self.deceived.take() else { return };
@@ -128,7 +132,7 @@ impl Content {
         }
     }
 
-    /// The power is gone. Lengths change in order, up to some point; sectors fare as `loss` says.
+    /// Simulates a power cut. A prefix of the length changes survives, and `loss` decides which sectors do.
     pub fn cut_power(&mut self, loss: ByteLoss, entropy: &mut Entropy) {
         self.holder = None;
         let count = self.pending() as u64;
@@ -153,7 +157,7 @@ impl Content {
         self.current = durable;
     }
 
-    /// How many changes no sync covered.
+    /// Number of unsynced changes.
     fn pending(&self) -> usize {
         self.deceived.as_ref().map_or(self.undo.len(), |deceived| deceived.pending.len())
     }
@@ -186,7 +190,7 @@ impl Content {
         self.current.resize(size as usize, 0);
     }
 
-    /// What the platters hold, and the changes from there to what is read.
+    /// Takes the durable bytes and the pending changes on top of them.
     fn take_apart(&mut self) -> Deceived {
         if let Some(deceived) = self.deceived.take() {
             return deceived;
@@ -199,7 +203,7 @@ impl Content {
 }
 
 impl Undo {
-    /// Takes the newest change back. Says what it was.
+    /// Reverts this change, which must be the newest, and returns it.
     fn take_back(self, bytes: &mut Vec<u8>) -> Change {
         let size = bytes.len() as u64;
         match self.kind {
@@ -220,11 +224,11 @@ impl Undo {
     }
 }
 
-/// What of a change is carried out.
+/// Whether applying a change also changes the file length.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Parts {
     Both,
-    /// The file keeps its length, and what lies beyond it is lost.
+    /// The file keeps its length, and bytes beyond it are lost.
     BytesOnly,
 }
 
@@ -294,7 +298,7 @@ mod tests {
         assert_eq!(content.bytes()[2000], 0, "and nothing after it");
     }
 
-    /// The same, by keeping both sides whole.
+    /// Reference implementation that keeps full copies of the current and the durable bytes.
     #[derive(Default)]
     struct Twin {
         current: Vec<u8>,

@@ -1,9 +1,10 @@
-//! What is on the platters and what only seems to be: files and directory entries, each as the running system sees it and as a power
-//! cut would leave it.
+//! The simulated file system: files and directory entries, both as the running system sees them and as a power cut
+//! would leave them.
 //!
-//! The invariant: the current side is the durable side plus the pending changes, in order. A sync moves the changes it covers to the durable side; a
-//! power cut draws which of the others made it – bytes in whole sectors, in any order; lengths and directory entries each in a lawful order – and forgets
-//! the rest.
+//! Invariant: the current state is the durable state plus the pending changes, in order. A sync makes the changes that
+//! it covers durable. A power cut randomly picks which of the others survive and discards the rest. Data survives in
+//! whole sectors, in any order. Length changes and directory entries each survive in an order that a file system
+//! permits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -15,28 +16,28 @@ use detcd_io::entropy::Entropy;
 use super::content::Content;
 use crate::corruption::Corruption;
 
-/// Names a file or directory, whatever its path.
+/// Identifies a file or directory independently of its path.
 pub type Inode = u64;
 
 const ROOT: Inode = 0;
 
-/// How pending directory entries fare at a power cut.
+/// Which pending directory changes survive a power cut.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum EntryLoss {
-    /// A journal: the oldest ones made it, up to some point.
+    /// With a journal: a prefix of the changes survives.
     Prefix,
-    /// No journal: each on its own.
+    /// Without a journal: each change survives independently.
     Any,
 }
 
-/// How pending bytes fare at a power cut.
+/// Which pending writes a power cut loses.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum ByteLoss {
-    /// None of them made it.
+    /// All are lost.
     All,
-    /// All of them did.
+    /// None is lost.
     None,
-    /// Each sector on its own: torn writes.
+    /// Each sector survives independently, which tears writes.
     Sectors,
 }
 
@@ -48,15 +49,15 @@ pub struct Image {
     durable: BTreeMap<Inode, Entries>,
     pending: Vec<Change>,
     inodes: Inode,
-    /// Files that were removed, as they were: what the log once said, for the oracles.
+    /// The last contents of removed files, so that the oracles can read purged WAL segments.
     attic: BTreeMap<PathBuf, Vec<u8>>,
-    /// What of the log has rotted.
+    /// The WAL corruption currently injected, if any.
     pub rot: Option<Corruption>,
 }
 
 type Entries = BTreeMap<OsString, Inode>;
 
-/// A change of directory entries.
+/// A change to directory entries.
 #[derive(Clone, Debug)]
 enum Change {
     Link { dir: Inode, name: OsString, inode: Inode },
@@ -64,12 +65,10 @@ enum Change {
     Move { from: (Inode, OsString), to: (Inode, OsString), inode: Inode },
 }
 
-/// What a name stands for.
+/// What a path resolves to.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Node {
-    /// A file.
     File(Inode),
-    /// A directory.
     Directory(Inode),
 }
 
@@ -89,7 +88,7 @@ impl Default for Image {
 }
 
 impl Image {
-    /// What `path` stands for.
+    /// Resolves `path`.
     pub fn node(&self, path: &Path) -> io::Result<Node> {
         let mut inode = ROOT;
         for name in names(path) {
@@ -106,26 +105,26 @@ impl Image {
         }
     }
 
-    /// The directory that holds the entry of `path`, and the entry's name.
+    /// The parent directory and the entry name of `path`.
     fn place_of(&self, path: &Path) -> io::Result<(Inode, OsString)> {
         let name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?.to_owned();
         Ok((self.directory(path.parent().unwrap_or_else(|| Path::new("/")))?, name))
     }
 
-    /// The content of a file.
+    /// The contents of a file, which must exist.
     pub fn content(&mut self, inode: Inode) -> &mut Content {
         self.files.get_mut(&inode).expect("a file lives as long as the image")
     }
 
-    /// The same, if there is such a file.
+    /// The contents of a file, if it exists.
     pub fn content_of(&mut self, inode: Inode) -> Option<&mut Content> {
         self.files.get_mut(&inode)
     }
 
-    /// Puts a file there with these bytes, as durable as the directories above it: what the disk holds before the first life.
+    /// Durably creates a file and its parent directories. Used to populate the disk before the first start.
     ///
     /// # Panics
-    /// If something else is in the way.
+    /// If a parent in the path is not a directory.
     pub fn place(&mut self, path: &Path, bytes: &[u8]) {
         self.create_dir_all(path.parent().unwrap_or_else(|| Path::new("/"))).expect("nothing is in the way");
         let inode = self.create(path).expect("its directory is there");
@@ -138,7 +137,7 @@ impl Image {
         }
     }
 
-    /// Makes an empty file.
+    /// Creates an empty file.
     pub fn create(&mut self, path: &Path) -> io::Result<Inode> {
         let (dir, name) = self.place_of(path)?;
         self.inodes += 1;
@@ -148,7 +147,7 @@ impl Image {
         Ok(inode)
     }
 
-    /// Makes a directory and those above it that are missing.
+    /// Creates a directory and any missing parents.
     pub fn create_dir_all(&mut self, path: &Path) -> io::Result<()> {
         let mut dir = ROOT;
         for name in names(path) {
@@ -173,7 +172,7 @@ impl Image {
         Ok(self.current[&dir].keys().cloned().collect())
     }
 
-    /// Moves an entry; a file there is replaced, and so is an empty directory.
+    /// Renames an entry, replacing a file or an empty directory at `target`.
     pub fn rename(&mut self, source: &Path, target: &Path) -> io::Result<()> {
         let inode = match self.node(source)? {
             Node::File(inode) | Node::Directory(inode) => inode,
@@ -213,7 +212,7 @@ impl Image {
         Ok(())
     }
 
-    /// Makes the entries of a directory durable; what moved between two directories counts for both.
+    /// Makes a directory's entries durable. A rename between two directories becomes durable in both.
     pub fn sync_dir(&mut self, path: &Path) -> io::Result<()> {
         let dir = self.directory(path)?;
         for change in std::mem::take(&mut self.pending) {
@@ -226,13 +225,13 @@ impl Image {
         Ok(())
     }
 
-    /// Bytes that files take, for a disk that can be full.
+    /// Total size of all files, for simulating a full disk.
     pub fn used_bytes(&self) -> u64 {
         let files = self.current.values().flat_map(BTreeMap::values).filter_map(|inode| self.files.get(inode));
         files.map(|content| content.bytes().len() as u64).sum()
     }
 
-    /// Everything that no sync covered is kept, lost or torn.
+    /// Simulates a power cut: each unsynced change is kept, lost or torn.
     pub fn cut_power(&mut self, entropy: &mut Entropy) {
         let entries = if entropy.draw(0, 1) == 0 { EntryLoss::Prefix } else { EntryLoss::Any };
         let kept = entropy.draw(0, self.pending.len() as u64);
@@ -257,7 +256,7 @@ impl Image {
         self.forget_unlinked();
     }
 
-    /// The process is gone, the system goes on: nothing is lost but what failed syncs left behind.
+    /// Simulates process exit while the OS keeps running. Only data dropped by failed syncs is lost.
     pub fn end_process(&mut self) {
         for content in self.files.values_mut() {
             content.end_process();
@@ -265,12 +264,12 @@ impl Image {
         self.forget_unlinked();
     }
 
-    /// Frees files that no entry leads to. Only when nobody has a file open.
+    /// Frees files that no directory entry refers to. No file may be open.
     fn forget_unlinked(&mut self) {
         let sides = [&self.current, &self.durable];
         let mut linked: BTreeSet<Inode> =
             sides.iter().flat_map(|side| side.values()).flat_map(BTreeMap::values).copied().collect();
-        // A power cut may yet bring an entry back.
+        // A power cut may still make a pending entry visible again.
         linked.extend(self.pending.iter().filter_map(|change| match change {
             Change::Link { inode, .. } | Change::Move { inode, .. } => Some(*inode),
             Change::Unlink { .. } => None,
@@ -278,7 +277,7 @@ impl Image {
         self.files.retain(|inode, _| linked.contains(inode));
     }
 
-    /// The bytes of every wanted file below `dir`, those that were removed included.
+    /// The contents of the matching files in `dir`, including removed files anywhere under it.
     pub fn ever_below(&self, dir: &Path, wanted: impl Fn(&Path) -> bool) -> BTreeMap<PathBuf, Vec<u8>> {
         let removed = self.attic.iter().filter(|(path, _)| path.starts_with(dir) && wanted(path));
         let mut found: BTreeMap<PathBuf, Vec<u8>> = removed.map(|(p, b)| (p.clone(), b.clone())).collect();
@@ -286,7 +285,7 @@ impl Image {
         found
     }
 
-    /// The bytes of the wanted files in `dir`.
+    /// The contents of the matching files in `dir`.
     pub fn below(&self, dir: &Path, wanted: impl Fn(&Path) -> bool) -> BTreeMap<PathBuf, Vec<u8>> {
         let Ok(inode) = self.directory(dir) else { return BTreeMap::new() };
         let files = self.current[&inode].iter().filter_map(|(name, inode)| {
@@ -297,7 +296,7 @@ impl Image {
         files.collect()
     }
 
-    /// The bytes of every file there is, and of every one that was removed.
+    /// The contents of all files, including removed ones.
     pub fn contents(&self) -> impl Iterator<Item = &[u8]> {
         self.files.values().map(Content::bytes).chain(self.attic.values().map(Vec::as_slice))
     }
@@ -364,7 +363,7 @@ mod tests {
         }
     }
 
-    /// What is left of these steps after a power cut, for many fates.
+    /// Runs `steps` and cuts the power, with many seeds. Each distinct outcome lists which of `names` exist.
     fn fates(steps: impl Fn(&mut Image), names: &[&str]) -> BTreeSet<Vec<bool>> {
         let fate = |seed| {
             let mut image = Image::default();

@@ -1,6 +1,7 @@
-//! What the page's script draws, as JSON: lists of what happened, each within its budget.
+//! Builds the JSON data that the report's script draws: lists of events, each within a byte budget.
 //!
-//! Moments are microseconds of virtual time. What is nearest to the moment at which the promise broke stays; heartbeats go first.
+//! Times are microseconds of virtual time. When a list exceeds its budget, the items closest to the violation are kept.
+//! Heartbeats are dropped first.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,18 +10,18 @@ use super::{FOCUS_MAX, FOCUS_MIN, Source, cut};
 use crate::json::{Object, list, text};
 use crate::timeline::{TimelineEntry, TraceEvent};
 
-/// Bytes of each list. With the texts of the page's head they stay below the bound of the page.
+/// Byte budget of each list. Together with the page header, they stay below the page size limit.
 const MESSAGES_BYTES: usize = 3 << 20;
 const OPERATIONS_BYTES: usize = 2 << 20;
 const NOTES_BYTES: usize = 1 << 20;
 const STAGES_BYTES: usize = 256 << 10;
-/// Letters of a text.
+/// Maximum length of a text, in characters.
 const TEXT_MAX: usize = 120;
 const OPERATION_TEXT_MAX: usize = 400;
-/// How much farther away a heartbeat counts.
+/// Multiplier on a heartbeat's distance from the violation, so that heartbeats are dropped first.
 const HEARTBEAT_WEIGHT: u64 = 8;
 
-/// An operation as it was filmed.
+/// An operation as recorded in the timeline.
 #[derive(Clone, Debug)]
 struct Filmed {
     client: u64,
@@ -30,7 +31,7 @@ struct Filmed {
     outcome: String,
 }
 
-/// A message as it was filmed.
+/// A peer message as recorded in the timeline.
 #[derive(Clone, Debug)]
 struct Flight {
     sent: u64,
@@ -40,32 +41,32 @@ struct Flight {
     ends: Vec<(u64, &'static str)>,
 }
 
-/// A list, and how far each part of it is from the moment.
+/// A list of JSON items, each with its distance in time from the violation.
 #[derive(Debug, Default)]
 struct Bounded {
     items: Vec<(u64, String)>,
     left_out: usize,
 }
 
-/// Everything that is drawn.
+/// All data that the diagram draws.
 #[derive(Debug)]
 pub(super) struct Data {
     pub(super) members: usize,
     pub(super) clients: BTreeSet<u64>,
     operations: BTreeMap<u64, Filmed>,
-    /// Where the promise broke, and what to show first.
+    /// Time of the violation, if any.
     at: Option<u64>,
     focus: (u64, u64),
     end: u64,
-    /// Named lists.
+    /// The event lists, by JSON key.
     lists: Vec<(&'static str, Bounded)>,
     suspects: String,
-    /// Who is where, by ids that texts are full of.
+    /// Maps the hex member IDs that appear in texts to short names such as `m0`.
     names: BTreeMap<String, String>,
 }
 
 impl Data {
-    /// Puts together what was filmed.
+    /// Builds the diagram data from the timeline.
     pub(super) fn gather(source: &Source<'_>, suspects: &[Suspect<'_>]) -> Self {
         let members = source.options.cluster.places();
         let end = source.shots.iter().map(micros).max().unwrap_or(0);
@@ -89,7 +90,7 @@ impl Data {
             let said = said(words, TEXT_MAX);
             add("messages", weight * far(*sent, end), format!("[{sent},{end},{from},{to},\"{fate}\",{said},{again}]"));
         }
-        // Of several members, which one a client heard it from.
+        // In multi-member runs, the member that each operation was last sent to.
         let places: BTreeMap<u64, usize> =
             source.history.operations.iter().map(|one| (one.invoked, one.place)).collect();
         for (invoked, filmed) in &operations {
@@ -106,7 +107,7 @@ impl Data {
                     let ways: Vec<_> = ways.iter().map(|(from, to)| format!("[{from},{to}]")).collect();
                     add("cuts", 0, format!("[{at},{}]", list(&ways)));
                 }
-                // Who looks at members stops at the first thing that is wrong; what it says after that means nothing.
+                // The consensus oracle stops at the first violation, so its later notes are meaningless.
                 TraceEvent::Note(words) if words.starts_with("member ") && moment < at => {}
                 TraceEvent::Note(words) => {
                     let place = if is_elsewhere(words) { -1 } else { place };
@@ -137,17 +138,17 @@ impl Data {
         }
     }
 
-    /// A text in which members are called by their places.
+    /// Replaces the member IDs in a text with their short names.
     pub(super) fn named(&self, plain: &str) -> String {
         named(&self.names, plain)
     }
 
-    /// Who is called what.
+    /// Lists each member's short name and ID.
     pub(super) fn members(&self) -> String {
         self.names.iter().map(|(id, name)| format!("{name} = {id}")).collect::<Vec<_>>().join(", ")
     }
 
-    /// When an operation was asked and answered, in seconds.
+    /// Formats an operation's start and end times, in seconds.
     pub(super) fn span_of(&self, invoked: u64) -> String {
         let seconds = |micros: u64| format!("{}.{:06}", micros / 1_000_000, micros % 1_000_000);
         match self.operations.get(&invoked) {
@@ -159,13 +160,12 @@ impl Data {
         }
     }
 
-    /// What there was no room for.
+    /// Summarizes how many items of each list exceeded the budget.
     pub(super) fn left_out(&self) -> String {
         let lists = self.lists.iter().filter(|(_, bounded)| bounded.left_out > 0);
         lists.map(|(name, bounded)| format!("{} {name}", bounded.left_out)).collect::<Vec<_>>().join(", ")
     }
 
-    /// All of it.
     pub(super) fn json(&self) -> String {
         let clients: Vec<_> = self.clients.iter().map(u64::to_string).collect();
         let at = self.at.map_or_else(|| "null".to_owned(), |at| at.to_string());
@@ -185,7 +185,7 @@ impl Data {
 }
 
 impl Bounded {
-    /// Keeps what is nearest, in the order in which it came.
+    /// Keeps the closest items that fit in the budget, in their original order.
     fn bound(&mut self, bytes_max: usize) {
         let mut order: Vec<usize> = (0..self.items.len()).collect();
         order.sort_by_key(|place| self.items[*place].0);
@@ -214,14 +214,14 @@ const fn micros(shot: &TimelineEntry) -> u64 {
     shot.nanos / 1_000
 }
 
-/// Whether a note of a run with one member is about somebody else.
+/// Whether a note in a single-member run is about something other than the member.
 fn is_elsewhere(said: &str) -> bool {
     ["holder", "steward", "archivist", "watcher", "operator", "mover", "healed", "Options"]
         .iter()
         .any(|who| said.starts_with(who))
 }
 
-/// Ids of members, and the places where they were last seen.
+/// Maps each member ID to the short name of the machine where it was last seen.
 fn names(shots: &[TimelineEntry]) -> BTreeMap<String, String> {
     let named = shots.iter().filter_map(|shot| match (&shot.scene, shot.place) {
         (TraceEvent::Role { id, .. }, Some(place)) => Some((format!("{id:x}"), format!("m{place}"))),
@@ -231,7 +231,7 @@ fn names(shots: &[TimelineEntry]) -> BTreeMap<String, String> {
 }
 
 fn named(names: &BTreeMap<String, String>, plain: &str) -> String {
-    // Ids are long: a text without a long word has none.
+    // IDs are long, so a short text cannot contain one.
     if names.is_empty() || plain.len() < 8 {
         return plain.to_owned();
     }
@@ -279,7 +279,7 @@ fn flights(shots: &[TimelineEntry]) -> BTreeMap<u64, Flight> {
             }
             TraceEvent::Ended { number, fate } => {
                 if let Some(flight) = flights.get_mut(number) {
-                    // What waited for a paused member comes again.
+                    // A message held for a paused member is delivered later, which supersedes the hold.
                     flight.ends.retain(|(_, fate)| *fate != "held");
                     flight.ends.push((micros(shot), *fate));
                 }
@@ -290,7 +290,8 @@ fn flights(shots: &[TimelineEntry]) -> BTreeMap<u64, Flight> {
     flights
 }
 
-/// The moment at which the promise broke, if it did, and what to show first: the operations that show it, if they are near each other.
+/// Returns the time of the violation, if any, and the initial time window. The window covers the suspect operations if
+/// they are close together.
 fn focus(
     source: &Source<'_>,
     suspects: &[Suspect<'_>],

@@ -1,7 +1,8 @@
-//! A run as a page: members and clients side by side, time running down, and what broke at the top.
+//! Renders a run as an HTML page: members and clients side by side, time running downward, the violation at the top.
 //!
-//! One file that needs nothing else, no network and no server. It begins where the promise broke; everything else of the run can be scrolled to. Its size is bounded: of what is too
-//! much for it, the part that is farthest from that moment is left out, and the page says how much. Texts of members and clients are data in it, never markup.
+//! The page is one self-contained file and needs no network or server. It opens at the violation, and the rest of the
+//! run is reachable by scrolling. Its size is limited: the events farthest from the violation are omitted, and the page
+//! reports how many. Text from members and clients is always escaped, never treated as markup.
 
 mod data;
 mod suspects;
@@ -18,37 +19,34 @@ use crate::record::History;
 use crate::run::Verdict;
 use crate::timeline::TimelineEntry;
 
-/// The largest page. The sum of all that is bounded in it is less.
+/// Maximum page size. The budgets of all parts add up to less than this.
 pub const PAGE_BYTES_MAX: usize = 8 << 20;
-/// Letters of a text in the page's head.
+/// Maximum length of a text in the page header, in characters.
 const TEXT_MAX: usize = 4_000;
-/// Virtual time that is shown first, at least and at most.
+/// Minimum and maximum span of virtual time in the initial view.
 const FOCUS_MIN: Duration = Duration::from_millis(250);
 const FOCUS_MAX: Duration = Duration::from_secs(3);
 
-/// What a page is made of.
+/// The inputs of a report page.
 #[derive(Clone, Copy, Debug)]
 pub struct Source<'a> {
-    /// The options, and what was taken away from those that the seed drew.
+    /// The options, with the overrides applied.
     pub options: &'a Options,
-    /// What was taken away.
     pub overrides: &'a Overrides,
-    /// The seed that was asked for; the options' own may be other dice.
+    /// The requested seed. The seed in the options differs if an override reseeded the run.
     pub seed: u64,
-    /// The name of the bug in it, if somebody put one there.
+    /// The name of the injected mutant, if any.
     pub mutant: Option<&'a str>,
-    /// Which code.
+    /// The Git commit of the code under test.
     pub commit: &'a str,
-    /// What came of the run.
     pub verdict: &'a Verdict,
-    /// What happened.
     pub shots: &'a [TimelineEntry],
-    /// What clients saw.
+    /// The client-visible history.
     pub history: &'a History,
 }
 
 impl Source<'_> {
-    /// The line that repeats the run.
+    /// The command that reproduces the run.
     #[must_use]
     pub fn command(&self) -> String {
         let mut line = format!("make sim KIND={} SEED={} N=1", self.options.kind.word(), self.seed);
@@ -62,7 +60,7 @@ impl Source<'_> {
     }
 }
 
-/// The page.
+/// Renders the report as HTML.
 #[must_use]
 pub fn page(source: &Source<'_>) -> String {
     let suspects = suspects::find(source.verdict.violation.as_ref(), source.history);
@@ -118,7 +116,7 @@ fn head(page: &mut String, source: &Source<'_>, title: &str, data: &Data) {
     let _ = writeln!(page, "<details><summary>all options of the run</summary><pre>{options}</pre></details>");
 }
 
-/// The operations that contradict each other.
+/// Writes the table of conflicting operations.
 fn table(page: &mut String, suspects: &[Suspect<'_>], data: &Data) {
     if suspects.is_empty() {
         return;
@@ -142,7 +140,7 @@ fn table(page: &mut String, suspects: &[Suspect<'_>], data: &Data) {
     page.push_str("</table>\n");
 }
 
-/// What the script draws into: one lane for each member and each client.
+/// Writes the elements that the script draws into: one lane per member and per client.
 fn lanes(page: &mut String, data: &Data) {
     page.push_str("<div id=\"tools\"></div>\n<noscript>The diagram needs JavaScript.</noscript>\n<div id=\"lanes\">\n");
     for place in 0..data.members {
@@ -154,7 +152,7 @@ fn lanes(page: &mut String, data: &Data) {
     page.push_str("</div>\n<div id=\"diagram\"></div>\n<p id=\"legend\"></p>\n");
 }
 
-/// At most so many letters.
+/// Truncates a text to at most this many characters, and appends an ellipsis if it was longer.
 fn cut(text: &str, letters_max: usize) -> String {
     match text.char_indices().nth(letters_max) {
         Some((end, _)) => format!("{}…", &text[..end]),

@@ -1,23 +1,23 @@
-//! Which operations contradict each other: those that the oracle names, and those that made or told the revisions that it names.
+//! Finds the conflicting operations: those that the oracle names, and those that wrote or returned a revision it names.
 
 use crate::check::Violation;
 use crate::check::durability::revision_of;
 use crate::record::{Answer, History, Operation, Outcome};
 
-/// As many as a reader can follow.
+/// Limits the table to what a reader can follow.
 const SUSPECTS_MAX: usize = 8;
 
-/// An operation that has to do with it.
+/// An operation involved in the violation.
 #[derive(Clone, Debug)]
 pub(super) struct Suspect<'a> {
     pub(super) operation: &'a Operation,
-    /// How.
+    /// How the operation is involved.
     pub(super) role: String,
-    /// Whether the oracle names it.
+    /// Whether the oracle names this operation directly.
     pub(super) is_first: bool,
 }
 
-/// Looks for them.
+/// Returns the suspects in invocation order.
 pub(super) fn find<'a>(violation: Option<&Violation>, history: &'a History) -> Vec<Suspect<'a>> {
     let Some(violation) = violation else { return Vec::new() };
     let evidence = &violation.evidence;
@@ -30,7 +30,7 @@ pub(super) fn find<'a>(violation: Option<&Violation>, history: &'a History) -> V
         let others =
             || others().filter(|operation| found.iter().all(|suspect| suspect.operation.invoked != operation.invoked));
         let writer = others().find(|operation| has_written(operation));
-        // The one that was told first: whoever began after it knows less than it should.
+        // The first operation to return the revision. Any operation invoked after it must see at least this revision.
         let first = others().min_by_key(|operation| operation.completed);
         let role = |word: &str| format!("{word} revision {revision}");
         let more = match (writer, first) {

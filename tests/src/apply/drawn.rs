@@ -1,7 +1,7 @@
-//! Requests drawn from bytes: each byte is a choice, so that whatever a fuzzer changes is still a request.
+//! Generates requests from raw bytes. Each byte is one choice, so every fuzzer mutation still yields a request.
 //!
-//! Keys come from a few small families, so that requests meet each other: letters, pairs of letters, numbers by the hundred
-//! (which fill leaves of the index), and long ones with a common beginning (which fill them by their bytes).
+//! Keys come from a few small families, so that requests collide: single letters, pairs of letters, hundreds of
+//! numbered keys (which fill index leaves by count), and long keys with a common prefix (which fill leaves by size).
 
 use bytes::Bytes;
 use detcd_core::command::{
@@ -13,28 +13,27 @@ use detcd_core::command::{
 use detcd_core::ids::{LeaseId, MemberId};
 use detcd_core::membership::Version;
 
-/// So many puts of a crowd go into one transaction: etcd's default for operations.
+/// Maximum number of puts in a bulk transaction: etcd's default `--max-txn-ops`.
 const CROWD_MAX: u8 = 128;
-/// So deep do transactions nest.
+/// Maximum nesting depth of transactions.
 const DEPTH_MAX: u8 = 2;
-/// How the long keys begin; fifty of them are more than a leaf of the index holds.
+/// Common prefix of the long keys. Fifty of them overflow an index leaf.
 const LONG: [u8; 400] = [b'p'; 400];
 
-/// Bytes that have not chosen yet. Behind the last one every choice is zero.
+/// Generates commands from input bytes. Once they are exhausted, every choice is zero.
 pub struct Draw<'a> {
     rest: &'a [u8],
-    /// The revision that the next request will meet.
+    /// The store's revision before the next request.
     current: i64,
 }
 
 impl<'a> Draw<'a> {
-    /// Nothing is chosen yet.
     #[must_use]
     pub const fn new(rest: &'a [u8]) -> Self {
         Self { rest, current: 1 }
     }
 
-    /// The next request, for a store at this revision, unless every byte has chosen.
+    /// The next request for a store at revision `current`, or `None` if the input is exhausted.
     pub fn command(&mut self, current: i64) -> Option<Command> {
         self.current = current;
         (!self.rest.is_empty()).then(|| self.any_command())
@@ -46,7 +45,7 @@ impl<'a> Draw<'a> {
         first
     }
 
-    /// One of `0..choices`.
+    /// A value in `0..choices`.
     fn of(&mut self, choices: u8) -> u8 {
         self.byte() % choices
     }
@@ -72,7 +71,7 @@ impl<'a> Draw<'a> {
         }
     }
 
-    /// A revision, a version, a time: a small number, or one near the present revision.
+    /// A revision, version or TTL: a small number, a boundary value, or a number near the current revision.
     fn number(&mut self) -> i64 {
         match self.byte() {
             255 => i64::MAX,
@@ -102,7 +101,7 @@ impl<'a> Draw<'a> {
     }
 
     fn lease(&mut self) -> LeaseId {
-        // 1 and -2 are there from the beginning.
+        // Leases 1 and -2 exist from the start.
         LeaseId([0, 1, -2, 3, 4, i64::MAX][usize::from(self.of(6))])
     }
 
@@ -194,7 +193,7 @@ impl<'a> Draw<'a> {
         Command::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints })
     }
 
-    /// Lowered more often than raised, because a raised one forbids most of what else there is to see.
+    /// Deactivates more often than it activates, because an active alarm rejects most other requests.
     fn alarm(&mut self) -> Command {
         let action = match self.of(8) {
             0..=3 => AlarmAction::Deactivate,
@@ -206,7 +205,7 @@ impl<'a> Draw<'a> {
         Command::Alarm(AlarmRequest { action, member: MemberId(self.of(2).into()), alarm })
     }
 
-    /// Many neighbours at once.
+    /// A transaction that puts many adjacent keys.
     fn crowd(&mut self) -> Command {
         let (first, count, lease) = (self.byte(), self.of(CROWD_MAX) + 1, self.lease());
         let are_long = self.chance(4);
@@ -215,14 +214,14 @@ impl<'a> Draw<'a> {
         Command::Txn(TxnRequest { success: (0..count).map(|at| Op::Put(put(at))).collect(), ..TxnRequest::default() })
     }
 
-    /// Takes away a piece of a crowd, one leaf of the index or several.
+    /// Deletes a run of numbered keys that spans one or more index leaves.
     fn purge(&mut self) -> Command {
         let (first, count) = (self.byte(), self.byte());
         let (key, range_end) = (numbered(first), numbered(first.saturating_add(count)));
         Command::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: self.chance(2) })
     }
 
-    /// What a cluster says about itself; no key is touched.
+    /// A cluster metadata command, which touches no key.
     fn rare(&mut self) -> Command {
         match self.of(3) {
             0 => Command::ClusterVersionSet(ClusterVersionSetRequest {
@@ -248,7 +247,7 @@ fn long(at: u8) -> Bytes {
     [&LONG[..], &[at]].concat().into()
 }
 
-/// The first key behind all that begin with this one.
+/// The `range_end` that covers all keys with this prefix.
 fn prefix_end(key: &[u8]) -> Bytes {
     let mut end = key.to_vec();
     while let Some(last) = end.pop() {

@@ -1,9 +1,11 @@
-//! Any requests, applied by the engine in slices and by the slow twin at once.
+//! Differential fuzzing of apply: the engine applies requests in slices, and the reference implementation in one step.
 //!
-//! An input is a pace and either the requests of a log, framed, or choices ([`super::drawn`]): the first reach what no choice
-//! does, the second go deep. A request that the door refuses is applied too, without being carried out: it may come to anything but a panic, since
-//! another member's log may hold it. After every other one the answer, the changes and the whole state are the twin's; at
-//! the end every revision that is still readable is. In the middle and at the end the store starts anew, from its rows alone.
+//! An input is a pace byte followed by either framed log entries or generator choices ([`super::generator`]). Framed
+//! entries reach requests that the generator cannot produce; choices reach deeper states.
+//!
+//! A request that fails validation is still evaluated, but its outcome is discarded. It must not panic, because another
+//! member's log may contain it. After every other request, the response, the changes and the whole state must match the
+//! reference. At the end, so must every uncompacted revision. The store is rebuilt from its rows midway and at the end.
 
 use std::collections::BTreeMap;
 
@@ -23,35 +25,35 @@ use super::slow_txn::{Told, changes, tell};
 use super::store::{Slices, Store, advance_to_end, range};
 use super::twin::{Answer, MEMBER, Twin};
 
-/// So many requests of an input are applied; each keeps a copy of the whole state.
+/// Maximum number of requests per input. The reference copies the whole state for each.
 const REQUESTS_MAX: usize = 96;
-/// etcd's default for operations in a transaction.
+/// etcd's default `--max-txn-ops`.
 const TXN_OPS_MAX: usize = 128;
 
-/// What a run came to.
+/// Request counts of a run, by result.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Tally {
-    /// Requests that were carried out.
+    /// Requests that were applied successfully.
     pub applied: usize,
-    /// Requests that the engine refused when they were applied.
+    /// Requests that the engine rejected at apply time.
     pub refused: usize,
-    /// Requests that the door refused.
+    /// Requests that failed validation.
     pub turned_away: usize,
 }
 
-/// In an input's first byte: choices follow, instead of framed requests. The other bits are the pace.
+/// Flag in an input's first byte: generator choices follow instead of framed requests. The other bits are the pace.
 const DRAWN: u8 = 0x80;
 
-/// An input that is this pace and these choices.
+/// Builds an input from a pace and generator choices.
 #[must_use]
 pub fn drawn_input(pace: u8, choices: &[u8]) -> Vec<u8> {
     [&[pace | DRAWN], choices].concat()
 }
 
-/// Applies the requests of an input; `framed` reads the one way of writing them.
+/// Applies the requests of an input. `framed` decodes inputs that hold framed requests.
 ///
 /// # Panics
-/// If the engine and its slow twin differ.
+/// If the engine and the reference implementation differ.
 pub fn play(input: &[u8], framed: impl FnOnce(&[u8]) -> (u8, Vec<Command>)) -> Tally {
     match input.split_first() {
         Some((first, choices)) if *first & DRAWN != 0 => {
@@ -66,7 +68,7 @@ pub fn play(input: &[u8], framed: impl FnOnce(&[u8]) -> (u8, Vec<Command>)) -> T
     }
 }
 
-/// Applies the requests that `next` has for the present revision; `pace` chooses how large the slices are.
+/// Applies the requests that `next` returns for the current revision. `pace` determines the slice sizes.
 fn run(pace: u8, mut next: impl FnMut(i64) -> Option<Command>) -> Tally {
     let slices = [usize::from(pace % 7) + 1, usize::from(pace / 7 % 7) + 1, usize::from(pace) + 1];
     let mut pair = Pair::new(slices);
@@ -93,26 +95,26 @@ fn run(pace: u8, mut next: impl FnMut(i64) -> Option<Command>) -> Tally {
     tally
 }
 
-/// Whether the door refuses a request.
+/// Whether a request fails validation before it is proposed.
 fn turns_away(command: &Command) -> bool {
     match command {
         Command::Range(request) => validate::range(request).is_err(),
         Command::Put(request) => validate::put(request).is_err(),
         Command::DeleteRange(request) => validate::delete_range(request).is_err(),
         Command::Txn(request) => validate::txn(request, TXN_OPS_MAX).is_err(),
-        // Nobody may ask for these here yet.
+        // The reference does not model auth yet.
         Command::Auth(_) => true,
         _ => false,
     }
 }
 
-/// The engine's store and the twin, which have applied the same.
+/// The engine's store and the reference, after the same requests.
 struct Pair {
     store: Store,
-    /// The rows that the store has for deleted keys.
+    /// The store's tombstone rows.
     tombstones: BTreeMap<Revision, Bytes>,
     twin: Twin,
-    /// The revisions, present and compacted, whose keys were compared; while they stand no key changes.
+    /// The current and compacted revisions at the last key comparison. No key can change unless one of them does.
     compared: (i64, i64),
     slices: [usize; 3],
 }
@@ -125,12 +127,12 @@ impl Pair {
         Self { store, tombstones: BTreeMap::new(), twin, compared: (0, 0), slices }
     }
 
-    /// Applies a request without carrying it out.
+    /// Evaluates a request and discards its outcome.
     fn try_only(&self, command: Command) {
         let _ = advance_to_end(&self.store, ApplyRun::begin(command), &self.slices);
     }
 
-    /// A transaction that only reads is read outside the log, too, where no alarm forbids it.
+    /// Checks a read-only transaction on the read path, which bypasses the Raft log and is not blocked by alarms.
     fn compare_read(&self, request: &TxnRequest) {
         let step = advance_to_end(&self.store, ApplyRun::begin_read(request.clone()), &self.slices);
         let Step::Done(outcome) = step else { panic!("{request:?} was read as {step:?}") };
@@ -139,7 +141,7 @@ impl Pair {
         assert_eq!(self.answer(&Command::Txn(request.clone()), outcome), expected.map(Answer::Told));
     }
 
-    /// Applies a request on both sides and compares; whether it was accepted.
+    /// Applies a request to both sides and compares them. Returns whether it was accepted.
     fn apply(&mut self, command: Command) -> bool {
         if let Command::Txn(request) = &command
             && request.is_read_only()
@@ -164,7 +166,7 @@ impl Pair {
         accepted
     }
 
-    /// What a client is told, all rows read.
+    /// The response that a client would get, with all rows resolved.
     fn answer(&self, command: &Command, outcome: Outcome) -> Result<Answer, Rejected> {
         let one = |reply| {
             let reply = TxnReply { revision: 0, succeeded: true, responses: vec![reply] };
@@ -174,7 +176,7 @@ impl Pair {
             }
         };
         Ok(match outcome.reply? {
-            // A range alone may ask for a revision that is not there: reading it says so.
+            // A standalone range may ask for an unavailable revision. That error surfaces only when it is read.
             Reply::Range(read) => {
                 let at = *read;
                 Answer::Told(Told::Range(self.store.range_at(&at.request, &at.point, &self.slices)?))
@@ -189,7 +191,7 @@ impl Pair {
         })
     }
 
-    /// Drops what a compaction leaves behind, in slices.
+    /// Removes the rows that a compaction made obsolete, in slices.
     fn sweep(&mut self, revision: i64) {
         let mut slices = Slices::new(&self.slices);
         let mut from = None;
@@ -210,7 +212,7 @@ impl Pair {
         }
     }
 
-    /// The keys, the alarms, the leases, what hangs on them, and what the cluster says of itself are the same.
+    /// Asserts that keys, alarms, leases, their attached keys and cluster metadata match the reference.
     fn compare_now(&mut self) {
         let revisions = (self.store.current, self.store.compacted);
         assert_eq!(revisions, (self.twin.history.current(), self.twin.history.compacted));
@@ -232,7 +234,7 @@ impl Pair {
         }
     }
 
-    /// The store after a start: an index and what hangs on leases made from the rows alone, so many at a time.
+    /// Simulates a restart: rebuilds the key index and the lease attachments from the rows, `rows_max` at a time.
     fn restarted(&self, rows_max: usize) -> Store {
         let puts = self.store.rows.iter().map(|(at, kv)| (*at, (&kv.key, Some(kv))));
         let tombstones = self.tombstones.iter().map(|(at, key)| (*at, (key, None)));
@@ -256,7 +258,7 @@ impl Pair {
         Store { index: gathering.finish().expect("rows in order"), leases, ..self.store.clone() }
     }
 
-    /// Every revision that is still readable holds what it held.
+    /// Asserts that every uncompacted revision matches the reference.
     fn compare_history(&self) {
         let history = &self.twin.history;
         for revision in history.compacted.max(1)..=history.current() {

@@ -1,8 +1,11 @@
-//! What applying requests should come to, the slow way.
+//! A reference implementation of apply, and the tools to compare the engine with it.
 //!
-//! Reading order: [`store`] (a store in memory around the shipping index), [`slow`] (full copies of every state, and
-//! ranges by the letter of the rules), [`slow_txn`] (transactions), `twin` (both, with leases and alarms), [`drawn`] (requests out of
-//! bytes), [`fuzz`] (any requests, against both).
+//! - [`store`]: an in-memory store around the production key index.
+//! - [`slow`]: a full copy of every state, and a naive implementation of ranges.
+//! - [`slow_txn`]: reference transactions.
+//! - `twin`: both of them, plus leases and alarms.
+//! - [`drawn`]: generates requests from bytes.
+//! - [`fuzz`]: runs arbitrary requests against the engine and the reference.
 
 pub mod drawn;
 pub mod fuzz;

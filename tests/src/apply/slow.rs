@@ -1,5 +1,5 @@
-//! The slow twin of the store: a full copy of every state it ever was in, and requests answered from such a copy by
-//! the letter of the rules.
+//! Reference implementation of the key-value store: keeps a full copy of every past state, and evaluates ranges
+//! naively.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +9,10 @@ use detcd_core::ids::LeaseId;
 use detcd_core::mvcc::{KeyValue, RangeReply};
 use detcd_core::reply::Rejected;
 
-/// One state of all keys.
+/// All keys at one revision.
 pub type State = BTreeMap<Bytes, KeyValue>;
 
-/// Whether a key belongs to what `key` and `range_end` mean on the wire.
+/// Whether `candidate` is in the range given by `key` and `range_end`, as the wire protocol defines them.
 pub fn is_in(candidate: &[u8], key: &[u8], range_end: &[u8]) -> bool {
     match range_end {
         [] => candidate == key,
@@ -21,7 +21,7 @@ pub fn is_in(candidate: &[u8], key: &[u8], range_end: &[u8]) -> bool {
     }
 }
 
-/// Answers a range from one state, all keys first, then every option in turn.
+/// Evaluates a range on one state: collects all keys, then applies each option.
 pub fn range(state: &State, request: &RangeRequest, revision: i64) -> RangeReply {
     let in_range = |kv: &&KeyValue| is_in(&kv.key, &request.key, &request.range_end);
     let mut kvs: Vec<KeyValue> = state.values().filter(in_range).cloned().collect();
@@ -53,7 +53,7 @@ pub fn range(state: &State, request: &RangeRequest, revision: i64) -> RangeReply
         SortTarget::Unknown(_) => panic!("refused before"),
     }
     if request.sort_order == SortOrder::Descend {
-        // Largest first, but equal ones stay in key order.
+        // Descending, but ties stay in key order.
         let rank = |kv: &KeyValue| match request.sort_target {
             SortTarget::Key => (0, kv.key.clone()),
             SortTarget::Version => (kv.version, Bytes::new()),
@@ -79,7 +79,7 @@ pub fn range(state: &State, request: &RangeRequest, revision: i64) -> RangeReply
     RangeReply { revision, kvs, more, count }
 }
 
-/// Every state the store was in; `states[r]` is the one after revision `r`.
+/// Every past state of the store. `states[r]` is the state at revision `r`.
 #[derive(Clone, Debug)]
 pub struct History {
     pub states: Vec<State>,
@@ -97,7 +97,7 @@ impl History {
         self.states.len() as i64 - 1
     }
 
-    /// Answers a range at the revision it asks for.
+    /// Evaluates a range at its requested revision.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeReply, Rejected> {
         let revision = if request.revision <= 0 { self.current() } else { request.revision };
         if revision > self.current() {

@@ -1,4 +1,4 @@
-//! The slow twin of a transaction: it copies the whole state, writes into the copy and reads from it at once.
+//! Reference implementation of transactions: copies the whole state, then reads and writes the copy directly.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -15,7 +15,7 @@ use detcd_core::reply::{OpReply, Rejected, TxnReply};
 use super::slow::{self, History, State};
 use super::store::Store;
 
-/// What a client is told, with every row filled in.
+/// The response to a KV request, with all rows resolved.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Told {
     Range(RangeReply),
@@ -24,10 +24,10 @@ pub enum Told {
     Txn { revision: i64, succeeded: bool, responses: Vec<Self> },
 }
 
-/// One change, as a watcher is told: the row (none: deleted), the key, and what was there before the transaction.
+/// One change as a watcher sees it: the new row (`None` for a delete), the key, and the row before the transaction.
 pub type Change = (Option<KeyValue>, Bytes, Option<KeyValue>);
 
-/// The slow twin: one transaction on a copy.
+/// One transaction, running on a copy of the state.
 struct Slow<'a> {
     history: &'a History,
     leases: &'a BTreeSet<LeaseId>,
@@ -74,7 +74,8 @@ impl Slow<'_> {
         keys.into_iter().all(holds)
     }
 
-    /// The operations that run, the compares of this transaction and all inside it judged by the state before.
+    /// Returns whether the compares succeed, and the branch to run. All compares, including nested ones, see the state
+    /// before the transaction.
     fn way<'t>(&self, txn: &'t TxnRequest) -> (bool, &'t [Op]) {
         let succeeded = txn.compare.iter().all(|compare| self.holds(compare));
         (succeeded, if succeeded { &txn.success } else { &txn.failure })
@@ -155,7 +156,7 @@ impl Slow<'_> {
     }
 }
 
-/// What a transaction comes to by the slow twin: the answer, the changes, the state after it.
+/// Runs a transaction on the reference. Returns the response, the changes and the resulting state.
 pub fn slowly(
     history: &History,
     leases: &BTreeSet<LeaseId>,
@@ -173,7 +174,8 @@ pub fn slowly(
     }
 }
 
-/// What a client is told, all rows read and ranges evaluated after the transaction was carried out.
+/// Converts a reply to the response a client gets: resolves rows and evaluates ranges after the transaction was
+/// applied.
 pub fn tell(store: &Store, reply: &TxnReply, slices: &[usize]) -> Told {
     let row = |at: &Revision| store.rows[at].clone();
     let tell_op = |op: &OpReply| match op {
@@ -190,7 +192,7 @@ pub fn tell(store: &Store, reply: &TxnReply, slices: &[usize]) -> Told {
     Told::Txn { revision: reply.revision, succeeded: reply.succeeded, responses }
 }
 
-/// The changes of an outcome as a watcher is told them.
+/// The changes of an outcome, as a watcher sees them.
 pub fn changes(store: &Store, outcome: &Outcome) -> Vec<Change> {
     let rows = |write: &&Write| matches!(write, Write::Row { .. } | Write::Tombstone { .. });
     let writes: Vec<&Write> = outcome.writes.iter().filter(rows).collect();

@@ -1,6 +1,6 @@
-//! A store in memory: the shipping key index over a map of rows.
+//! An in-memory store: the production key index over a map of rows.
 //!
-//! Nothing here decides anything that the engine should decide; what it should come to is for [`super::slow`] to say.
+//! It contains none of the engine's logic. The expected results come from [`super::reference_kv`].
 
 use std::collections::BTreeMap;
 
@@ -17,11 +17,10 @@ use detcd_core::mvcc::{
 };
 use detcd_core::reply::Rejected;
 
-/// A row that should have been there.
+/// The error for a row that should exist but does not.
 #[derive(Debug, Eq, PartialEq)]
 pub struct Missing(pub Revision);
 
-/// The store.
 #[derive(Clone, Debug)]
 pub struct Store {
     pub index: KeyIndex,
@@ -103,14 +102,14 @@ impl View for Store {
 }
 
 impl Store {
-    /// Applies a command in slices of these sizes (the last one repeats) and carries out its outcome.
+    /// Evaluates a command in slices of these sizes (the last one repeats) and applies its outcome.
     pub fn apply(&mut self, command: impl Into<Request>, slices: &[usize]) -> Outcome {
         let outcome = self.outcome(command, slices);
         self.carry_out(&outcome);
         outcome
     }
 
-    /// What applying a command would come to.
+    /// Evaluates a command without changing the store.
     pub fn outcome(&self, command: impl Into<Request>, slices: &[usize]) -> Outcome {
         match advance_to_end(self, ApplyRun::begin(command), slices) {
             Step::Done(outcome) => outcome,
@@ -152,7 +151,7 @@ impl Store {
         self.apply(Command::DeleteRange(delete(key, range_end)), &[usize::MAX])
     }
 
-    /// Reads a range from a point, in slices of these sizes.
+    /// Reads a range at a read point, in slices of these sizes.
     pub fn range_at(
         &self,
         request: &RangeRequest,
@@ -170,13 +169,13 @@ impl Store {
         }
     }
 
-    /// Reads a range now.
+    /// Reads a range at the current read point.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeReply, Rejected> {
         self.range_at(request, &ReadPoint::now(self), &[usize::MAX])
     }
 }
 
-/// Advances an application to its end.
+/// Advances an [`ApplyRun`] until it finishes.
 pub fn advance_to_end(view: &Store, mut application: ApplyRun, slices: &[usize]) -> Step {
     let mut slices = Slices::new(slices);
     loop {
@@ -187,7 +186,7 @@ pub fn advance_to_end(view: &Store, mut application: ApplyRun, slices: &[usize])
     }
 }
 
-/// Budgets one after the other; the last one repeats. Stops the test if an end never comes.
+/// Yields the given slice budgets in order, repeating the last. Panics if the operation never finishes.
 pub struct Slices<'a> {
     sizes: &'a [usize],
     taken: usize,

@@ -1,4 +1,4 @@
-//! The slow twin of a whole store: keys, leases, alarms and what a cluster says of itself, answered by the letter of the rules.
+//! Reference implementation of a whole store: keys, leases, alarms and cluster metadata.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ use super::slow::{History, State};
 use super::slow_txn::{Change, Told, slowly};
 use super::store::Store;
 
-/// What the twin says that a client is told.
+/// The response that a client gets.
 #[derive(Debug, PartialEq)]
 pub(super) enum Answer {
     Empty,
@@ -27,17 +27,16 @@ pub(super) enum Answer {
     Alarms(Vec<Alarm>),
 }
 
-/// What a cluster says of itself: the members by id with name and client URLs, its version, and whether it is on its way to an older one.
+/// Cluster metadata: each member's name and client URLs by ID, the cluster version, and the downgrade state.
 pub(super) type Cluster = (BTreeMap<MemberId, (String, Vec<String>)>, Option<Version>, Downgrade);
 
-/// The one member; another one, number 0, has left for good.
+/// The only member. Member 0 has been permanently removed.
 pub(super) const MEMBER: MemberId = MemberId(1);
 
-/// The slow twin of a whole store.
 pub(super) struct Twin {
     pub(super) history: History,
     pub(super) leases: BTreeMap<LeaseId, LeaseRow>,
-    /// Each alarm by its kind's number and its member.
+    /// Active alarms, as alarm type number and member.
     alarms: BTreeSet<(i32, MemberId)>,
     pub(super) cluster: Cluster,
 }
@@ -66,7 +65,8 @@ impl Twin {
         self.alarms.iter().map(alarm).collect()
     }
 
-    /// What a raised alarm says to a request: a corrupt cluster works on no data, a full one takes nothing more in.
+    /// The error that active alarms cause for a request. CORRUPT blocks all data operations; NOSPACE blocks those that
+    /// add data.
     fn forbidden(&self, command: &Command) -> Option<Rejected> {
         fn puts(request: &TxnRequest) -> bool {
             request.success.iter().chain(&request.failure).any(|op| match op {
@@ -132,7 +132,7 @@ impl Twin {
         }
     }
 
-    /// Whether a request stops a member of this version, or of any.
+    /// Whether a request is fatal to a member, of this version or any other.
     pub(super) fn stops(&self, command: &Command) -> bool {
         match command {
             Command::ClusterMemberAttrSet(request) => ![MEMBER, MemberId(0)].contains(&request.member),
@@ -140,7 +140,7 @@ impl Twin {
         }
     }
 
-    /// What a transaction would come to now.
+    /// Evaluates a transaction without changing the state.
     pub(super) fn txn(&self, request: &TxnRequest) -> (Result<Told, Rejected>, Vec<Change>, State) {
         let leases: BTreeSet<LeaseId> = self.leases.keys().copied().collect();
         slowly(&self.history, &leases, request)
@@ -154,7 +154,7 @@ impl Twin {
         (told, changed)
     }
 
-    /// One operation is a transaction of one.
+    /// Applies a single operation as a one-operation transaction.
     fn alone(&mut self, op: Op) -> Expected {
         let (told, changed) = self.carry_out(&TxnRequest { success: vec![op], ..TxnRequest::default() });
         let told = told.map(|told| match told {

@@ -1,10 +1,10 @@
-//! What the engine wants done, in the words of a conversation.
+//! Formats Raft effects as script output.
 
 use std::fmt;
 
 use detcd_core::raft::{Effect, Entry, HardState, Sync, Write};
 
-/// An effect that is to be read.
+/// Displays an effect.
 pub(super) struct Told<'a>(pub(super) &'a Effect);
 
 impl fmt::Display for Told<'_> {

@@ -1,10 +1,10 @@
-//! Messages in scripts, in the very form in which they are shown.
+//! Parses Raft messages in scripts, in the same format in which they are displayed.
 
 use detcd_core::raft::{Cause, Message, Proposal, Snapshot};
 
 use super::words::Words;
 
-/// The message that the rest of a line shows.
+/// Parses the rest of a line as a message.
 pub(super) fn parse(words: &mut Words<'_>) -> Result<Message, String> {
     Ok(match words.word()? {
         "propose" => {

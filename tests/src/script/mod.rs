@@ -1,29 +1,34 @@
-//! Conversations as text: commands, a line `----`, what was answered, an empty line.
+//! Runs data-driven Raft test scripts: commands, a `----` line, the expected output, and an empty line.
 //!
-//! The first line of a file gives its reason. With `REWRITE=1` the answers are recorded anew; read the difference before
-//! you keep it. The commands:
+//! The first line of a file states its purpose. `REWRITE=1` records the output again; review the diff before you keep
+//! it. The commands:
 //!
-//! | command | what happens |
+//! | command | effect |
 //! |---|---|
-//! | `cluster 1 2 3 OPTION..` | members start with empty disks |
-//! | `member 1 of 1 2 3 [learners 4] OPTION..` | one member starts with what its disk has: `term N`, `vote N`, `commit N`, `applied N`, `base 4@2`, `log [5@2 "x"]` |
-//! | `expire 1 election` | a timer runs out: `election`, `heartbeat`, `leader-alive`, `transfer` |
-//! | `propose 1 #7 [conf] "x" [in t2]`, `read 1 #8` | a client asks |
-//! | `persist 1 [N]` | the oldest `N` writes, or all, are on disk |
-//! | `deliver [1->2]`, `drop [1->2]`, `repeat 1->2` | messages under way arrive, are lost, arrive and stay under way |
-//! | `receive 1 from 2 MESSAGE` | a message out of nowhere |
-//! | `lead 1` | the member wins an election, unheard |
-//! | `settle` | persist and deliver until nothing moves |
-//! | `changed 1 5 +4`, `applied 1 5`, `trim 1 5`, `unreachable 1 2`, `transfer 1 2` | as the inputs of these names |
-//! | `snapshot-made 1 2 [failed]`, `snapshot-made 1 2 at 5@2 of 1`, `snapshot-sent 1 2 [lost]` | 1's store is frozen where it is, or not; its way to 2 has ended |
-//! | `crash 1 [N]` | power cut: all but the oldest `N` unsynced writes are lost; then a restart |
-//! | `show 1`, `members 1` | what the member is, and who it thinks belongs to the cluster |
+//! | `cluster 1 2 3 OPTION..` | starts members with empty disks |
+//! | `member 1 of 1 2 3 [learners 4] OPTION..` | starts one member, with the disk state given by the options |
+//! | `expire 1 election` | fires a timer: `election`, `heartbeat`, `leader-alive`, `transfer` |
+//! | `propose 1 #7 [conf] "x" [in t2]`, `read 1 #8` | submits a proposal or a ReadIndex request |
+//! | `persist 1 [N]` | syncs the oldest `N` writes, or all of them |
+//! | `deliver [1->2]`, `drop [1->2]` | delivers or drops in-flight messages |
+//! | `repeat 1->2` | delivers in-flight messages and leaves them in flight |
+//! | `receive 1 from 2 MESSAGE` | injects a message |
+//! | `lead 1` | makes the member win an election, without output |
+//! | `settle` | persists and delivers until nothing is pending |
+//! | `changed 1 5 +4`, `applied 1 5`, `trim 1 5`, `unreachable 1 2`, `transfer 1 2` | the Raft inputs of these names |
+//! | `snapshot-made 1 2 [failed]` | 1 has made a snapshot for 2 at its applied index, or failed to |
+//! | `snapshot-made 1 2 at 5@2 of 1` | the same, with an explicit position and configuration |
+//! | `snapshot-sent 1 2 [lost]` | the snapshot transfer to 2 has ended |
+//! | `crash 1 [N]` | power loss and restart: only the oldest `N` unsynced writes survive |
+//! | `show 1`, `members 1` | prints the member's state, or its view of the membership |
 //!
-//! The state machine of these conversations takes `propose 1 #7 conf "+4"` for a new voter, `~4` for a learner, `-4` for a
-//! removal, and anything else for a change without effect.
+//! The state machine of these scripts treats `propose 1 #7 conf "+4"` as adding a voter, `~4` as adding a learner, `-4`
+//! as a removal, and anything else as a no-op change.
 //!
-//! Options: `no-pre-vote`; `window N` and `window-bytes N` (appends in flight); `append-bytes N`; `batch N` (entries to apply at once); `reads N`;
-//! `rounds N`; `uncommitted N`; `timers` (show timers, too); `apply-by-hand`.
+//! Disk state options: `term N`, `vote N`, `commit N`, `applied N`, `base 4@2`, `log [5@2 "x"]`.
+//!
+//! Other options: `no-pre-vote`; `window N` and `window-bytes N` (appends in flight); `append-bytes N`; `batch N`
+//! (entries to apply at once); `reads N`; `rounds N`; `uncommitted N`; `timers` (also print timers); `apply-by-hand`.
 
 mod effect;
 mod message;
@@ -37,15 +42,15 @@ use std::path::Path;
 use detcd_core::raft::Ignored;
 use world::World;
 
-/// What a file's conversation was and what it showed.
+/// The result of running a script.
 pub struct Heard {
-    /// The file with fresh answers.
+    /// The script with the actual output filled in.
     pub text: String,
-    /// The reasons for which something was ignored.
+    /// Every reason for which an input was ignored.
     pub ignored: BTreeSet<Ignored>,
 }
 
-/// Holds the conversation of a file. An error names the line that is no command.
+/// Runs a script. An error names the invalid line.
 pub fn hear(text: &str) -> Result<Heard, String> {
     let mut world = World::default();
     let mut fresh = String::new();
@@ -73,7 +78,7 @@ pub fn hear(text: &str) -> Result<Heard, String> {
     Ok(Heard { text: fresh, ignored: world.ignored })
 }
 
-/// Holds the conversation of a file and compares it with what is recorded, or records it when told to.
+/// Runs a script file and compares the output with the recorded one, or records it if `REWRITE` is set.
 pub fn check(path: &Path) -> Result<BTreeSet<Ignored>, String> {
     let recorded = std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
     if !recorded.starts_with("# ") {

@@ -1,4 +1,4 @@
-//! A line of a script as words: quoted text is one word, brackets and commas only separate.
+//! Splits a script line into words. Quoted text is one word; brackets and commas are only separators.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 use detcd_core::ids::{Index, MemberId, Term};
 use detcd_core::raft::{Configuration, Entry, EntryKind, LogPosition};
 
-/// The rest of a line.
+/// A cursor over the unread part of a line.
 pub(super) struct Words<'a> {
     rest: &'a str,
 }
@@ -31,12 +31,11 @@ impl<'a> Words<'a> {
         (!word.is_empty()).then_some(word)
     }
 
-    /// What has not been read yet.
     pub(super) const fn rest(&self) -> &'a str {
         self.rest
     }
 
-    /// Leaves nothing to read.
+    /// Discards the rest of the line.
     pub(super) const fn finish(&mut self) {
         self.rest = "";
     }
@@ -45,7 +44,7 @@ impl<'a> Words<'a> {
         Self { rest: self.rest }.next()
     }
 
-    /// The next word if it is this one.
+    /// Consumes the next word if it equals `word`.
     pub(super) fn take(&mut self, word: &str) -> bool {
         let found = self.peek() == Some(word);
         if found {
@@ -74,18 +73,18 @@ impl<'a> Words<'a> {
         self.number().map(Index)
     }
 
-    /// `t3`.
+    /// Parses a term, such as `t3`.
     pub(super) fn term(&mut self) -> Result<Term, String> {
         let word = self.word()?;
         number(word.strip_prefix('t').ok_or("a term like t3 expected")?).map(Term)
     }
 
-    /// `5@2`.
+    /// Parses a log position, such as `5@2`.
     pub(super) fn mark(&mut self) -> Result<LogPosition, String> {
         mark(self.word()?)
     }
 
-    /// `conf`, `conf-v2` or nothing.
+    /// Parses an optional `conf` or `conf-v2`.
     pub(super) fn kind(&mut self) -> EntryKind {
         if self.take("conf") {
             EntryKind::ConfChange
@@ -96,7 +95,7 @@ impl<'a> Words<'a> {
         }
     }
 
-    /// Numbers as far as there are any.
+    /// Parses member IDs up to the first word that is not a number.
     pub(super) fn members(&mut self) -> BTreeSet<MemberId> {
         let mut members = BTreeSet::new();
         while let Some(member) = self.peek().and_then(|word| number(word).ok()) {
@@ -106,7 +105,7 @@ impl<'a> Words<'a> {
         members
     }
 
-    /// `of 1 2 3 learners 4`.
+    /// Parses a configuration, such as `of 1 2 3 learners 4`.
     pub(super) fn configuration(&mut self) -> Result<Configuration, String> {
         self.expect("of")?;
         let voters = self.members();
@@ -114,14 +113,14 @@ impl<'a> Words<'a> {
         Ok(Configuration { voters, learners })
     }
 
-    /// `"x"`.
+    /// Parses quoted text, such as `"x"`.
     pub(super) fn text(&mut self) -> Result<Bytes, String> {
         let word = self.word()?;
         let inner = word.strip_prefix('"').and_then(|word| word.strip_suffix('"'));
         inner.map(|inner| Bytes::copy_from_slice(inner.as_bytes())).ok_or_else(|| "quoted text expected".into())
     }
 
-    /// Eight bytes in hexadecimal after `token`, or nothing.
+    /// Parses an optional `token` followed by eight bytes in hexadecimal.
     pub(super) fn token(&mut self) -> Result<Bytes, String> {
         if !self.take("token") {
             return Ok(Bytes::new());
@@ -132,7 +131,7 @@ impl<'a> Words<'a> {
         bytes.map(Bytes::from).ok_or_else(|| "a token in hexadecimal expected".into())
     }
 
-    /// `[5@2 "x", 6@2 conf "y"]`.
+    /// Parses a list of entries, such as `[5@2 "x", 6@2 conf "y"]`.
     pub(super) fn entries(&mut self) -> Result<Vec<Entry>, String> {
         let rest = self.rest.trim_start().strip_prefix('[').ok_or("entries in brackets expected")?;
         let (inside, rest) = rest.split_once(']').ok_or("a closing bracket expected")?;

@@ -1,4 +1,4 @@
-//! The members of a conversation, what is under way between them, and the commands that move them.
+//! The script interpreter: the members, the messages in flight between them, and the commands that drive them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -14,7 +14,7 @@ use super::message;
 use super::words::{Words, number};
 use crate::disk::{Disk, first_life};
 
-/// Everyone and everything.
+/// The state of a running script.
 #[derive(Default)]
 pub(super) struct World {
     members: BTreeMap<MemberId, Member>,
@@ -33,7 +33,7 @@ struct Member {
 type Done = Result<(), String>;
 
 impl World {
-    /// Carries out one command and writes down what is answered.
+    /// Executes one command and appends its output to `out`.
     pub(super) fn obey(&mut self, line: &str, out: &mut String) -> Done {
         let mut words = Words::new(line);
         match words.word()? {
@@ -215,7 +215,7 @@ impl World {
         self.start(member.config, restored, out)
     }
 
-    /// The store, frozen at what is applied.
+    /// Builds the input for a snapshot at the applied index, or at an explicit position.
     fn make_snapshot(&self, id: MemberId, words: &mut Words<'_>) -> Result<Input, String> {
         let raft = &self.members.get(&id).ok_or("no such member")?.raft;
         let to = words.member()?;
@@ -228,7 +228,7 @@ impl World {
         Ok(Input::SnapshotMade { to, snapshot: if words.take("failed") { None } else { Some(snapshot) } })
     }
 
-    /// An election that is not what the conversation is about.
+    /// Elects a member without output, for scripts that are not about the election.
     fn lead(&mut self, id: MemberId) -> Done {
         let mut unheard = String::new();
         self.step(id, Input::Expired(Timer::Election), &mut unheard);
@@ -237,7 +237,7 @@ impl World {
         if leads { Ok(()) } else { Err(format!("{id} did not win")) }
     }
 
-    /// The messages on this way, or on all, arrive in order.
+    /// Delivers the messages in flight on one link, or on all, in order.
     fn deliver(&mut self, words: &mut Words<'_>, out: &mut String) -> Done {
         let way = way(words)?;
         let fits = |(from, to, _): &(MemberId, MemberId, Message)| way.is_none_or(|way| way == (*from, *to));
@@ -293,7 +293,7 @@ impl World {
     }
 }
 
-/// What a payload means to the state machine of these conversations: `+4` a voter, `~4` a learner, `-4` none of them.
+/// Interprets a conf change payload: `+4` adds a voter, `~4` adds a learner, `-4` removes a member.
 fn change(word: &str) -> Option<Change> {
     let (kind, member) = word.split_at_checked(1)?;
     let member = MemberId(number(member).ok()?);
@@ -319,7 +319,7 @@ fn ticket(words: &mut Words<'_>) -> Result<Ticket, String> {
     number(words.word()?.strip_prefix('#').ok_or("a ticket like #7 expected")?).map(Ticket)
 }
 
-/// `1->2`, or nothing for all ways.
+/// Parses an optional link, such as `1->2`. `None` means all links.
 fn way(words: &mut Words<'_>) -> Result<Option<(MemberId, MemberId)>, String> {
     let Some(word) = words.next() else { return Ok(None) };
     let (from, to) = word.split_once("->").ok_or("a way like 1->2 expected")?;

@@ -1,8 +1,8 @@
-//! The index at start, built from many rows at a time.
+//! Bulk loading of the key index at startup.
 //!
-//! Rows come in the order of their revisions, and their keys in any order: taken one by one, each would look for its place in a large tree. So they are
-//! gathered, up to a bound, put into the order of their keys, and become leaves that are filled one after the other. Invariant: what comes out is what
-//! [`KeyIndex::restore`] makes of the same rows, one at a time.
+//! Rows arrive in revision order, so their keys are in random order, and inserting them one by one would search a large
+//! tree for each. Instead, a bounded batch of rows is buffered, sorted by key and merged into the leaves sequentially.
+//! Invariant: the result is the same as calling [`KeyIndex::restore`] on each row.
 
 use alloc::vec::Vec;
 
@@ -10,23 +10,24 @@ use super::key_map::common;
 use super::{BadRow, Change, KeyIndex, Kind, RowMetadata, Slot};
 use crate::ids::Revision;
 
-/// Bytes of their keys.
+/// Maximum bytes of buffered keys.
 const KEY_BYTES_MAX: usize = 32 << 20;
-/// To go through all of a map that is more than so many times as large costs more than to look for each row's place.
+/// If the map is more than this many times larger than the batch, inserting each row is cheaper than a full merge.
 const MAP_TIMES_MAX: usize = 64;
 
-/// Each step goes through the whole map. So steps grow with it, to this part of it: else a start would grow with the square of the keys.
+/// Each merge traverses the whole map, so batches grow to the map's size divided by this. Otherwise startup time would
+/// be quadratic in the number of keys.
 const MAP_PARTS: usize = 8;
 
-/// Rows or keys of a turn: a tenth of a millisecond, or a few.
+/// Rows or keys processed between yields: a tenth of a millisecond of work, or a small multiple of that.
 const TURN_ROWS: usize = 512;
 
-/// A key index in the making.
+/// Builds a key index from rows.
 #[derive(Debug)]
 pub struct IndexLoader {
     index: KeyIndex,
     rows: Vec<Gathered>,
-    /// The keys of `rows`, one behind the other.
+    /// The keys of `rows`, concatenated.
     keys: Vec<u8>,
     rows_max: usize,
     between_turns: fn(),
@@ -37,17 +38,15 @@ struct Gathered {
     change: Change,
     created: i64,
     version: i64,
-    /// Place of the key in `keys`, and its length.
+    /// The offset and length of the key in `keys`.
     start: u32,
     length: u32,
 }
 
-/// A row that cannot be part of any history, and where it stands.
+/// A row that cannot be part of any history, with its revision.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct MisplacedRow {
-    /// The row's revision.
     pub at: Revision,
-    /// What is wrong with it.
     pub why: BadRow,
 }
 
@@ -58,26 +57,27 @@ impl Default for IndexLoader {
 }
 
 impl IndexLoader {
-    /// Rows that are gathered: some 10 MB for a moment, with their order. More would be faster still, but the allocator keeps for a while what it is given back.
+    /// The default batch size: about 10 MB of temporary memory, including the sort order. Larger batches would be
+    /// faster, but the allocator retains freed memory for a while.
     pub const ROWS_MAX: usize = 1 << 17;
 
-    /// Gathers so many rows before it works them in, and more for an index that is far larger.
+    /// Buffers `rows_max` rows per merge, or more once the index is much larger.
     #[must_use]
     pub fn in_steps_of(rows_max: usize) -> Self {
         assert!(0 < rows_max && rows_max <= Self::ROWS_MAX, "places are 32 bits");
         Self { index: KeyIndex::default(), rows: Vec::new(), keys: Vec::new(), rows_max, between_turns: || () }
     }
 
-    /// The same, which calls `between_turns` every few hundred rows. What comes out does not depend on it.
+    /// Makes the loader call `between_turns` every few hundred rows. This does not affect the result.
     #[must_use]
     pub fn in_turns(self, between_turns: fn()) -> Self {
         Self { between_turns, ..self }
     }
 
-    /// Takes the next row of the store, in revision order.
+    /// Adds the next row. Rows must be in revision order.
     ///
     /// # Errors
-    /// This row, or one that was gathered before it, is damage.
+    /// This row or a previously buffered one is corrupt.
     pub fn add(&mut self, at: Revision, row: RowMetadata<'_>) -> Result<(), MisplacedRow> {
         let (key, kind, created, version) = match row {
             RowMetadata::Put { key, created, version } => (key, Kind::Put, created, version),
@@ -100,10 +100,10 @@ impl IndexLoader {
         Ok(())
     }
 
-    /// The index of all rows.
+    /// Merges the remaining rows and returns the index.
     ///
     /// # Errors
-    /// One of the last rows is damage.
+    /// A buffered row is corrupt.
     pub fn finish(mut self) -> Result<KeyIndex, MisplacedRow> {
         self.work_in()?;
         Ok(self.index)
@@ -145,15 +145,15 @@ impl Gathered {
     }
 }
 
-/// A row in the order of keys.
+/// The sort key of a buffered row.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 struct Place {
-    /// The eight bytes that follow what all keys begin with: nearly always enough to tell two keys apart, without a look at them.
+    /// The eight bytes after the prefix common to all keys. This nearly always orders two keys without reading them.
     prefix: u64,
     row: u32,
 }
 
-/// The rows by key, and those of one key as they came.
+/// Sorts the rows by key. Rows with the same key keep their order.
 fn in_key_order(rows: &[Gathered], keys: &[u8]) -> Vec<Place> {
     let shared = shared_bytes(rows, keys);
     let numbered = (0_u32..).zip(rows);
@@ -169,7 +169,7 @@ fn in_key_order(rows: &[Gathered], keys: &[u8]) -> Vec<Place> {
     order
 }
 
-/// How many bytes all keys begin with alike.
+/// The length of the prefix common to all keys.
 fn shared_bytes(rows: &[Gathered], keys: &[u8]) -> usize {
     let Some(first) = rows.first().map(|row| row.key(keys)) else { return 0 };
     let mut shared = first.len();
@@ -181,7 +181,7 @@ fn shared_bytes(rows: &[Gathered], keys: &[u8]) -> usize {
     shared
 }
 
-/// The first bytes as a number: of two that differ, the smaller one is that of the smaller key.
+/// The first eight bytes as a big-endian integer. If two such integers differ, the smaller belongs to the smaller key.
 fn prefix(key: &[u8]) -> u64 {
     let mut bytes = [0; 8];
     let length = key.len().min(8);
@@ -189,7 +189,7 @@ fn prefix(key: &[u8]) -> u64 {
     u64::from_be_bytes(bytes)
 }
 
-/// Goes through the map and the rows side by side.
+/// Merges the sorted rows into the map in one pass.
 fn join(
     index: &mut KeyIndex,
     (rows, keys): (&[Gathered], &[u8]),

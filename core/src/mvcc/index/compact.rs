@@ -1,10 +1,14 @@
-//! Compaction of the key index, in bounded steps.
+//! Incremental compaction of the key index.
 //!
-//! A compaction at revision C keeps, of each key, what a read at C or later can see: the newest change at or before C and
-//! everything after it. A tombstone before C says nothing any more and goes; one at exactly C stays until the next
-//! compaction, because a watch from C on must still see it (etcd issue 18089). A key that was deleted and written again
-//! within revision C keeps all from that tombstone on, for the same reason and so that the live row is never taken for dead (etcd issue
-//! 22376). Invariant: a step changes no answer for any point at or after C, and what it drops is told as dead rows.
+//! For each key, a compaction at revision C keeps what a read at C or later can see: the latest change at or before C,
+//! and everything after it.
+//! - A tombstone before C is dropped.
+//! - A tombstone at exactly C stays until the next compaction, because a watch starting at C must see it (etcd issue
+//!   18089).
+//! - A key that was deleted and put again within revision C keeps everything from that tombstone on, for the same
+//!   reason and so that the live row is never mistaken for dead (etcd issue 22376).
+//!
+//! Invariant: a step changes no read at or after C, and reports every row that it drops as dead.
 
 use alloc::vec::Vec;
 use core::ops::{Bound, ControlFlow};
@@ -16,20 +20,20 @@ use crate::ids::Revision;
 use crate::mutants::mutated;
 use crate::mvcc::hash::RowKind;
 
-/// What one step of a compaction found.
+/// The result of one compaction step.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct CompactedStep {
-    /// Rows that nobody can read any more, key by key.
+    /// Rows that are no longer reachable, grouped by key.
     pub dead: Vec<(Revision, RowKind)>,
-    /// How many index entries the step looked at.
+    /// The number of index entries visited.
     pub visited: usize,
-    /// The key with which the next step goes on; `None` if the index is done.
+    /// The key at which the next step starts, or `None` if the compaction is complete.
     pub resume: Option<Bytes>,
 }
 
 impl KeyIndex {
-    /// Drops what a compaction at `revision` leaves behind, from the key `from` on, until it has looked at `work_max` keys or dropped as many rows. The
-    /// history of a key goes at once: that costs no more than its length.
+    /// Compacts at `revision`, starting at the key `from`, until `work_max` keys are visited or as many rows are
+    /// dropped. A key's history is compacted as a whole, in time linear in its length.
     #[must_use]
     pub fn compact(&mut self, revision: i64, from: Option<&[u8]>, work_max: usize) -> CompactedStep {
         assert!(0 < work_max, "a step without budget would never end");
@@ -54,7 +58,7 @@ impl KeyIndex {
     }
 }
 
-/// What a compaction leaves of a key.
+/// Whether any of a key's history survives a compaction.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Left {
     Something,
@@ -63,7 +67,7 @@ enum Left {
 
 impl Slot {
     fn compact(&mut self, cut: i64, dead: &mut Vec<(Revision, RowKind)>) -> Left {
-        // A single put is the newest change of a live key.
+        // A single put is the latest change of a live key, so it always survives.
         let Self::Often(history) = self else { return Left::Something };
         if history.compact(cut, dead) == Left::Nothing {
             return Left::Nothing;
@@ -93,7 +97,7 @@ impl History {
         Left::Something
     }
 
-    /// The place of the first change that stays. `newest` is that of the newest change at or before the cut.
+    /// The index of the first change to keep. `newest` is the index of the latest change at or before `cut`.
     fn first_kept(&self, newest: usize, cut: i64) -> usize {
         let Change { main, kind, .. } = self.changes[newest];
         if main < cut || mutated!(TombstoneDropped) {
@@ -104,7 +108,7 @@ impl History {
         tombstone.map_or(newest, |place| there + place)
     }
 
-    /// Forgets the changes before place `first`, which exists.
+    /// Drops the changes before index `first`, which must be in bounds.
     fn drop_first(&mut self, first: usize) {
         if first == 0 {
             return;
@@ -120,7 +124,7 @@ impl History {
         self.births.shrink_to_fit();
     }
 
-    /// The lean form, if this is no more than a first put.
+    /// The compact representation, if this history is only the key's initial put.
     fn as_once(&self) -> Option<Slot> {
         match self.changes.as_slice() {
             [Change { main, sub, kind: Kind::Put }] if self.created == *main && self.version == 1 => {
@@ -142,7 +146,8 @@ impl Kind {
 
 #[cfg(mutants)]
 impl KeyIndex {
-    /// Drops tombstones that no earlier change of their key stands before, as an index has it that was made without them (etcd issue 19179).
+    /// Drops tombstones that are the first change of their key, to mimic an index rebuilt without them (etcd issue
+    /// 19179).
     pub fn forget_first_tombstones(&mut self) {
         let mut gone = Vec::new();
         self.keys.walk_mut(Bound::Unbounded, |key, slot| {

@@ -1,9 +1,13 @@
-//! An ordered map from keys to small values that takes little more memory than their bytes.
+//! A prefix-compressed ordered map from keys to small values.
 //!
-//! Keys of a store stand in families: neighbours begin alike, often for most of their length. So entries lie in leaves of up to
-//! 64, packed one behind the other, with what all keys of the leaf begin with written once; an ordinary ordered map finds the leaf. Each insertion moves at
-//! most one leaf, whose size is bounded. Invariants: no leaf is empty; a leaf is filed under a bound that is not after its first key and after
-//! every key of the leaf before it; what is in the map does not depend on how it is cut into leaves, but for memory.
+//! Neighbouring keys usually share a long prefix. Entries are therefore stored contiguously in leaves of up to 64, each
+//! of which stores its common prefix once. A `BTreeMap` locates the leaf. An insertion moves at most one leaf, whose
+//! size is bounded.
+//!
+//! Invariants:
+//! - No leaf is empty.
+//! - A leaf's bound is at most its first key, and greater than every key of the previous leaf.
+//! - The division into leaves affects only memory use, not the map's contents.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -18,10 +22,8 @@ mod leaf;
 #[cfg(test)]
 mod tests;
 
-/// Bounds of a walk.
 type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
-/// The map.
 #[derive(Clone)]
 pub(super) struct KeyMap<V> {
     leaves: BTreeMap<Box<[u8]>, Leaf<V>>,
@@ -29,7 +31,6 @@ pub(super) struct KeyMap<V> {
 }
 
 impl<V> KeyMap<V> {
-    /// How many entries there are.
     pub(super) const fn len(&self) -> usize {
         self.len
     }
@@ -44,13 +45,13 @@ impl<V> KeyMap<V> {
         leaf.find(key).ok().map(|at| leaf.value_mut(at))
     }
 
-    /// Adds a key that is not there.
+    /// Inserts a key that must not be present.
     pub(super) fn insert(&mut self, key: &[u8], value: V) {
         self.len += 1;
         let Some((_, leaf)) = self.leaves.range_mut::<[u8], _>(upto(key)).next_back() else {
             let mut leaf = Leaf::EMPTY;
             leaf.insert(0, key, value);
-            // Nothing is before the empty key, so this leaf is also that of any earlier one.
+            // The empty key is the smallest bound, so this leaf also covers all smaller keys.
             self.leaves.insert(Box::default(), leaf);
             return;
         };
@@ -59,14 +60,13 @@ impl<V> KeyMap<V> {
         if leaf.len() <= LEN_MAX && (leaf.bytes() <= BYTES_MAX || leaf.len() == 1) {
             return;
         }
-        // Keys that come in order leave full leaves behind.
+        // Split at the end after an append, so that sequential insertion produces full leaves.
         let is_last = at + 1 == leaf.len();
         let right = leaf.split_off(if is_last { at } else { leaf.len() / 2 });
         let bound = bound_between(leaf, &right);
         self.leaves.insert(bound, right);
     }
 
-    /// Takes a key out.
     pub(super) fn remove(&mut self, key: &[u8]) -> Option<V> {
         let (bound, leaf) = self.leaves.range_mut::<[u8], _>(upto(key)).next_back()?;
         let at = leaf.find(key).ok()?;
@@ -79,7 +79,7 @@ impl<V> KeyMap<V> {
         Some(value)
     }
 
-    /// Moves what a small leaf holds to the one before it, if there is room.
+    /// Merges a small leaf into the previous one if it fits.
     fn join(&mut self, bound: &[u8]) {
         let leaf = self.leaves.get(bound).expect("a leaf is filed under its bound");
         let (len, bytes) = (leaf.len(), leaf.bytes());
@@ -98,7 +98,7 @@ impl<V> KeyMap<V> {
         }
     }
 
-    /// Shows the entries within bounds to `visit`, in order, until it breaks off.
+    /// Calls `visit` on the entries within the bounds, in order, until it breaks.
     pub(super) fn walk(&self, (start, end): Bounds<'_>, mut visit: impl FnMut(Key<'_>, &V) -> ControlFlow<()>) {
         for (_, leaf) in self.leaves.range::<[u8], _>((self.leaf_of(start), Bound::Unbounded)) {
             let places = leaf.within(start, end);
@@ -109,7 +109,7 @@ impl<V> KeyMap<V> {
         }
     }
 
-    /// [`Self::walk`] from `start` to the end of the map, and values may change.
+    /// Like [`Self::walk`], from `start` to the end of the map, with mutable values.
     pub(super) fn walk_mut(&mut self, start: Bound<&[u8]>, mut visit: impl FnMut(Key<'_>, &mut V) -> ControlFlow<()>) {
         let first = self.leaf_of(start).map(Box::<[u8]>::from);
         let first = first.as_ref().map(|bound| &**bound);
@@ -121,18 +121,19 @@ impl<V> KeyMap<V> {
         }
     }
 
-    /// The bound of the leaf in which a walk begins.
+    /// The bound of the leaf in which a walk from `start` begins.
     fn leaf_of(&self, start: Bound<&[u8]>) -> Bound<&[u8]> {
         let (Bound::Included(key) | Bound::Excluded(key)) = start else { return Bound::Unbounded };
         let leaf = self.leaves.range::<[u8], _>(upto(key)).next_back();
         leaf.map_or(Bound::Unbounded, |(bound, _)| Bound::Included(&**bound))
     }
 
-    /// Works in items whose keys are in order, each once: `change` is shown what is there and may change it, or makes what is not. Leaves that get none stay as they
-    /// are, what fits goes into its leaf in place, and what does not makes its leaf into several.
+    /// Merges items with strictly ascending keys into the map. For each, `change` either updates the existing value or
+    /// returns a new one. New entries are inserted in place if they fit; otherwise their leaf is split into several.
+    /// Other leaves are unchanged.
     ///
     /// # Errors
-    /// What `change` answered. The map is of no use any more.
+    /// The error returned by `change`. The map is then unusable.
     pub(super) fn work_in<'a, T, E>(
         &mut self,
         items: impl Iterator<Item = (&'a [u8], T)>,
@@ -162,7 +163,7 @@ impl<V> KeyMap<V> {
     }
 }
 
-/// A map in the making, of keys that come in order.
+/// Builds a map from keys in ascending order.
 pub(super) struct Filling<V> {
     made: Made<V>,
     len: usize,
@@ -179,7 +180,7 @@ impl<V> Filling<V> {
         self.len
     }
 
-    /// Adds a key that is behind all others.
+    /// Appends a key that is greater than all previous ones.
     pub(super) fn push(&mut self, key: &[u8], value: V) {
         self.made.push(key, value);
         self.len += 1;
@@ -190,22 +191,22 @@ impl<V> Filling<V> {
     }
 }
 
-/// Leaves in the making, in order.
+/// Builds leaves in key order.
 struct Made<V> {
     leaves: Vec<(Box<[u8]>, Leaf<V>)>,
-    /// The one being filled, after those.
+    /// The leaf being filled. It follows `leaves`.
     open: Leaf<V>,
-    /// With how many entries it is full: what one leaf becomes is cut into equal parts.
+    /// The entry count at which a leaf is full, chosen so that an overflowing leaf splits into equal parts.
     most: usize,
 }
 
 impl<V> Made<V> {
-    /// Takes over a leaf, with fresh entries before places of it.
+    /// Appends an existing leaf, inserting each of `fresh` before the index given with it.
     fn take(&mut self, bound: Box<[u8]>, mut leaf: Leaf<V>, fresh: &mut Vec<(&[u8], usize, V)>) {
         self.close();
         let bytes: usize = fresh.iter().map(|(key, _, _)| key.len()).sum();
         if 0 < leaf.len() && leaf.len() + fresh.len() <= LEN_MAX && leaf.bytes() + bytes <= BYTES_MAX {
-            // From behind, so that places stay what they are.
+            // Insert in reverse so that the indices stay valid.
             for (key, at, value) in fresh.drain(..).rev() {
                 leaf.insert(at, key, value);
             }
@@ -252,12 +253,12 @@ impl<V> Made<V> {
     }
 }
 
-/// Bounds up to a key, itself included.
+/// The bounds `..=key`.
 const fn upto(key: &[u8]) -> Bounds<'_> {
     (Bound::Unbounded, Bound::Included(key))
 }
 
-/// The shortest bound that tells two leaves apart.
+/// The shortest bound that separates two leaves.
 fn bound_between<V>(left: &Leaf<V>, right: &Leaf<V>) -> Box<[u8]> {
     let (last, mut first) = (left.key(left.len() - 1).to_vec(), right.key(0).to_vec());
     first.truncate(common(&last, &first) + 1);

@@ -1,8 +1,11 @@
-//! The index as bytes, in the order of its keys, and back: far less work than to make it of the rows again.
+//! Serializes the key index in key order. Loading it is much cheaper than rebuilding it from the rows.
 //!
-//! Numbers are varints. An entry is: how many bytes its key shares with the one before it in the chunk, the length of the rest, and the rest; then the number of its changes. Zero
-//! stands for a key that was written once, and its revision follows. Otherwise follow `created`, `version`, and of each change its distance from the one before and
-//! `2 * sub + is_tombstone`. Invariant: whatever the bytes, what comes out keeps the invariants of [`KeyIndex`].
+//! Numbers are varints. An entry consists of the length of the prefix shared with the previous key in the chunk, the
+//! suffix length, the suffix, and the number of changes. A count of zero denotes a key that was written once, and is
+//! followed by its revision. Otherwise it is followed by `created`, `version` and, for each change, the revision delta
+//! from the previous change and `2 * sub + is_tombstone`.
+//!
+//! Invariant: for any input bytes, the decoded index upholds the invariants of [`KeyIndex`].
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -14,7 +17,8 @@ use super::key_map::{Filling, common};
 use super::{Change, History, KeyIndex, Kind, Slot};
 
 impl KeyIndex {
-    /// Appends a chunk of the keys from `from` on, until `chunk` has `bytes_max` or more. Answers the key with which the next one begins.
+    /// Appends entries from the key `from` onwards until `chunk` holds at least `bytes_max` bytes. Returns the key at
+    /// which the next chunk starts.
     #[must_use]
     pub fn pack(&self, from: Option<&[u8]>, bytes_max: usize, chunk: &mut Vec<u8>) -> Option<Bytes> {
         let (mut before, mut whole, mut resume, start) = (Vec::new(), Vec::new(), None, chunk.len());
@@ -60,17 +64,17 @@ fn put<const N: usize>(chunk: &mut Vec<u8>, numbers: [u64; N]) {
     }
 }
 
-/// Makes an index of the chunks of [`KeyIndex::pack`].
+/// Rebuilds an index from the chunks produced by [`KeyIndex::pack`].
 #[derive(Default)]
 pub struct IndexUnpacker {
     keys: Filling<Slot>,
     live: usize,
-    /// The last key.
+    /// The last decoded key.
     key: Vec<u8>,
 }
 
 impl IndexUnpacker {
-    /// Takes the next chunk. `None` if it is none.
+    /// Decodes the next chunk. Returns `None` if it is malformed.
     #[must_use]
     pub fn with(mut self, mut chunk: &[u8]) -> Option<Self> {
         while !chunk.is_empty() {
@@ -88,7 +92,6 @@ impl IndexUnpacker {
         Some(self)
     }
 
-    /// The index of all chunks.
     #[must_use]
     pub fn finish(self) -> KeyIndex {
         KeyIndex { keys: self.keys.finish(), live: self.live }

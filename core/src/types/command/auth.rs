@@ -1,6 +1,7 @@
-//! The commands about users, roles and the switch, as the log carries them.
+//! The auth commands that the Raft log carries.
 //!
-//! Passwords reach the log only hashed; a plain one that an old log holds is kept as it is. Nothing is interpreted here.
+//! Passwords are hashed before they are logged. A plaintext password in an old log is preserved as is. Nothing is
+//! interpreted here.
 
 use alloc::string::String;
 
@@ -8,22 +9,22 @@ use bytes::Bytes;
 
 use super::open_enum;
 
-/// Every auth request of the log.
+/// An auth request in the Raft log.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub enum AuthCommand {
-    /// Switch authentication on.
+    /// Enable authentication.
     Enable,
-    /// Switch it off.
+    /// Disable authentication.
     Disable,
-    /// Is it on, and at which revision.
+    /// Get whether authentication is enabled, and the auth revision.
     Status,
-    /// Hand out a simple token.
+    /// Issue a simple token.
     Authenticate {
         /// The user.
         name: String,
-        /// The password; empty in the log of a careful server.
+        /// The plaintext password. Empty if the server cleared it before proposing.
         password: String,
-        /// The token that every member will know.
+        /// The token to register on every member.
         simple_token: String,
     },
     /// Create a user.
@@ -38,20 +39,17 @@ pub enum AuthCommand {
         /// The user.
         name: String,
     },
-    /// Give a user another password.
+    /// Change a user's password.
     UserChangePassword(UserChangePassword),
-    /// Give a user a role.
+    /// Grant a role to a user.
     UserGrantRole {
-        /// The user.
         user: String,
-        /// The role.
         role: String,
     },
-    /// Take a role from a user.
+    /// Revoke a role from a user.
     UserRevokeRole {
         /// The user.
         name: String,
-        /// The role.
         role: String,
     },
     /// List the users.
@@ -65,17 +63,15 @@ pub enum AuthCommand {
     },
     /// Remove a role.
     RoleDelete {
-        /// The role.
         role: String,
     },
     /// Describe a role.
     RoleGet {
-        /// The role.
         role: String,
     },
-    /// Allow a role a range of keys.
+    /// Grant a role a permission on a key range.
     RoleGrantPermission(RoleGrantPermission),
-    /// Take a range of keys from a role.
+    /// Revoke a role's permission on a key range.
     RoleRevokePermission(RoleRevokePermission),
 }
 
@@ -84,41 +80,37 @@ pub enum AuthCommand {
 pub struct UserAdd {
     /// The user.
     pub name: String,
-    /// The plain password; empty in the log of a careful server.
+    /// The plaintext password. Empty if the server cleared it before proposing.
     pub password: String,
-    /// `Some(true)`: the user has none; `None`: the options were absent.
+    /// `Some(true)` if the user has no password. `None` if the request had no options.
     pub no_password: Option<bool>,
     /// The password's hash in base64.
     pub hashed_password: String,
 }
 
-/// Gives a user another password.
+/// Changes a user's password.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct UserChangePassword {
     /// The user.
     pub name: String,
-    /// The plain password; empty in the log of a careful server.
+    /// The plaintext password. Empty if the server cleared it before proposing.
     pub password: String,
     /// The password's hash in base64.
     pub hashed_password: String,
 }
 
 open_enum! {
-    /// What a permission allows.
+    /// The access that a permission grants.
     PermissionKind {
-        /// Reading.
         Read = 0,
-        /// Writing.
         Write = 1,
-        /// Both.
         ReadWrite = 2,
     }
 }
 
-/// A range of keys and what may be done there.
+/// A key range and the access granted to it.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct Permission {
-    /// What is allowed.
     pub kind: PermissionKind,
     /// The first key.
     pub key: Bytes,
@@ -126,19 +118,18 @@ pub struct Permission {
     pub range_end: Bytes,
 }
 
-/// Allows a role a range of keys.
+/// Grants a role a permission on a key range.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct RoleGrantPermission {
     /// The role.
     pub name: String,
-    /// The permission; absent on the wire is an error of its own.
+    /// `None` if absent on the wire, which is rejected with its own error.
     pub permission: Option<Permission>,
 }
 
-/// Takes a range of keys from a role.
+/// Revokes a role's permission on a key range.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct RoleRevokePermission {
-    /// The role.
     pub role: String,
     /// The first key.
     pub key: Bytes,

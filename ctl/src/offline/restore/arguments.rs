@@ -1,4 +1,4 @@
-//! The command line of `snapshot restore`, which is etcdutl's, and the moment that is restored.
+//! The etcdutl-compatible arguments of `snapshot restore`, and the selection of the point in time to restore.
 
 use std::ffi::OsString;
 use std::net::ToSocketAddrs as _;
@@ -19,41 +19,42 @@ use crate::offline::times::{self, Times};
 use crate::offline::{ToolError, refused};
 use crate::output::note;
 
-/// Leaves the restored cluster as many revisions again.
+/// Leaves half of the revision space to the restored cluster.
 const BUMP_MAX: i64 = i64::MAX / 2;
 
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArguments {
-    /// The backup: from snapshot save, a stopped member's data directory, or the store's file out of one.
+    /// The backup: a file from snapshot save, a stopped member's data directory, or a store file copied from one.
     file: PathBuf,
-    /// Where the member's data directory is to be: absent or empty. Without it, NAME.etcd.
+    /// The data directory to create. It must be absent or empty. Defaults to NAME.etcd.
     #[arg(long, default_value = "", hide_default_value = true)]
     data_dir: OsString,
-    /// Where its log is to be, if that lies apart.
+    /// The WAL directory to create, if separate from the data directory.
     #[arg(long, default_value = "", hide_default_value = true)]
     wal_dir: OsString,
     /// The member's name.
     #[arg(long, default_value = "default")]
     name: OsString,
-    /// All members of the new cluster, as NAME=URL,…; the same for each of them. Without it, this one alone.
+    /// All members of the new cluster, as NAME=URL,…; use the same value for each. Defaults to this member alone.
     #[arg(long)]
     initial_cluster: Option<OsString>,
-    /// What tells the new cluster from others with the same URLs.
+    /// Token that distinguishes the new cluster from others with the same URLs.
     #[arg(long, default_value = "etcd-cluster")]
     initial_cluster_token: OsString,
-    /// Where other members reach this one.
+    /// Peer URLs that this member advertises to the others.
     #[arg(long, default_value = "http://localhost:2380")]
     initial_advertise_peer_urls: OsString,
-    /// Takes a file without a checksum: one that was copied from a data directory.
+    /// Accepts a file without a checksum, such as one copied from a data directory.
     #[arg(long)]
     skip_hash_check: bool,
-    /// Lets the revision jump ahead by so much, so that clients never see it go back. Needs --mark-compacted.
+    /// Increases the revision by this amount, so that clients never see it decrease. Requires --mark-compacted.
     #[arg(long, default_value_t = 0, value_parser = bump)]
     bump_revision: i64,
-    /// Compacts everything before the new revision, so that watchers list anew. Needs --bump-revision.
+    /// Marks everything before the new revision as compacted, which forces watchers to relist. Requires
+    /// --bump-revision.
     #[arg(long)]
     mark_compacted: bool,
-    /// For scripts of etcdutl. It has no effect: nothing is mapped into memory.
+    /// Accepted for compatibility with etcdutl scripts. It has no effect, because nothing is memory-mapped.
     #[arg(long, value_parser = number::<u64>)]
     initial_memory_map_size: Option<u64>,
     #[command(flatten)]
@@ -62,16 +63,16 @@ pub(crate) struct RestoreArguments {
 
 #[derive(Debug, Args)]
 struct Moment {
-    /// Restores the keys as they were at this revision. detcdutl history finds the one before a mistake.
+    /// Restores the keys as of this revision. Use detcdutl history to find the revision before a mistake.
     #[arg(long, value_name = "REV", value_parser = value_parser!(i64).range(1..))]
     to_revision: Option<i64>,
-    /// The same for a time with its zone, or up to a second before it. Needs a detcd's directory.
+    /// Restores the keys as of this time, or up to a second earlier. Requires a time zone and a detcd data directory.
     #[arg(long, value_name = "TIME", value_parser = times::parse, conflicts_with = "to_revision")]
     to_time: Option<u64>,
-    /// Goes on behind the backup with the log of this member: to that revision or time, or to its end.
+    /// Replays this member's WAL on top of the backup, up to --to-revision, --to-time or the end of the WAL.
     #[arg(long, value_name = "DIR")]
     from_data_dir: Option<PathBuf>,
-    /// The directory of that log, if it lies apart.
+    /// The WAL directory to replay, if separate from --from-data-dir.
     #[arg(long, value_name = "DIR")]
     from_wal_dir: Option<PathBuf>,
 }
@@ -83,7 +84,8 @@ fn bump(text: &str) -> Result<i64, String> {
 }
 
 impl Moment {
-    /// The revision and the log. A data directory that is restored has its own log.
+    /// Returns the target revision and the WAL to replay. When the backup is a data directory, its own WAL is the
+    /// default.
     fn resolve(&self, backup: &Path) -> Outcome<(Option<i64>, Option<PathBuf>)> {
         let member = self.from_data_dir.as_deref().or_else(|| backup.is_dir().then_some(backup));
         let revision = match (self.to_time, member) {
@@ -123,8 +125,7 @@ impl RestoreArguments {
         let (revision, member, cluster) =
             (restore.run(patience)?.max(1), restore.cluster.member, restore.cluster.cluster.0);
         let directory = restore.places.data_dir.display();
-        // etcdutl has nothing on stdout either.
-        // Scripts wait for its messages "added member" and "restored snapshot".
+        // Like etcdutl, print nothing to stdout. Scripts wait for its "added member" and "restored snapshot" messages.
         for founder in &restore.cluster.founders {
             note(format!("added member {}", founder.id));
         }
@@ -134,9 +135,9 @@ impl RestoreArguments {
         Ok(())
     }
 
-    /// Fails where a member could not found this cluster either.
+    /// Fails for any configuration with which a member could not bootstrap the cluster either.
     fn into_restore(self, revision: Option<i64>, log: Option<PathBuf>) -> Result<Restore, StartRefusal> {
-        // As the member reads these flags, so that both compute the same ids.
+        // Decode the flags as the server does, so that both compute the same IDs.
         let text = url::escape_non_utf8;
         let (name, urls) = (text(&self.name), url::parse_list(&text(&self.initial_advertise_peer_urls))?);
         let given = |path: OsString| Some(path).filter(|path| !path.is_empty());
@@ -153,7 +154,7 @@ impl RestoreArguments {
             resolved: [].into(),
         };
         for name in options.to_resolve() {
-            // IPv4 first, as a member takes them. A name without an address is refused below.
+            // Prefer IPv4, as the server does. A name that does not resolve is rejected below.
             let address = name.to_socket_addrs().ok().and_then(|found| found.min_by_key(|one| one.is_ipv6()));
             options.resolved.extend(address.map(|address| (name, address)));
         }

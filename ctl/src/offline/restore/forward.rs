@@ -1,6 +1,6 @@
-//! A backup brought forward by a member's log: its entries are applied to a copy, by the member's own code.
+//! Rolls a backup forward by replaying a member's WAL onto a copy, using the server's own apply code.
 //!
-//! The last ones count even if the log does not say that they were committed: after a crash, acknowledged writes are among them.
+//! Entries past the WAL's commit index are replayed too: after a crash they can include acknowledged writes.
 
 use std::path::Path;
 
@@ -15,7 +15,7 @@ use crate::offline::source::Source;
 use crate::offline::{ToolError, lmdb_copy, load, now, refused};
 use crate::output::note;
 
-/// Makes a store in `scratch` that has reached `revision`, or the end of the log.
+/// Builds a store in `scratch` and replays the WAL until it reaches `revision` or the WAL ends.
 pub(super) fn forward(backup: &Source, log: &Path, revision: i64, scratch: &Path) -> Result<Source, ToolError> {
     let store = load(lmdb_copy::copy(backup, scratch)?)?;
     if store.current() < revision {

@@ -1,8 +1,13 @@
-//! A backup as the data directory of one founder of a new cluster, in etcd's formats: detcd and etcd both start on it.
+//! Restores a backup as the data directory of one initial member of a new cluster. The files are in etcd's formats, so
+//! both detcd and etcd can start on them.
 //!
-//! Everything is written under another name and appears by a rename, so that a kill leaves all or nothing that counts.
+//! Everything is written under a temporary name and then renamed, so a crash leaves either a complete member or none.
 //!
-//! Reading order: [`arguments`], this file, `forward` (what a log adds to it), `rewrite` (its rows for the new cluster).
+//! Reading order:
+//! - [`arguments`]: the command line.
+//! - This file.
+//! - `forward`: replays a WAL on top of the backup.
+//! - `rewrite`: rewrites the rows for the new cluster.
 
 pub(super) mod arguments;
 mod forward;
@@ -28,30 +33,30 @@ use detcd_proto::raftpb::ConfState;
 use crate::offline::source::Source;
 use crate::offline::{ToolError, appear, checksum, now, refused, remove};
 
-/// Behind the name of a directory that is not finished.
+/// The extension of a directory that is still being written.
 const STAGED: &str = "restoring";
 
-/// What to restore, and as whom.
+/// The parameters of one restore.
 #[derive(Clone, Debug)]
 struct Restore {
-    /// The backup.
+    /// The backup file or data directory.
     file: PathBuf,
-    /// Where the member is to be.
+    /// The directories to create.
     places: MemberPaths,
-    /// The member and its cluster.
+    /// The identity of the member and its cluster.
     cluster: Create,
-    /// Whether a file without a checksum, or with a wrong one, is taken.
+    /// Whether to accept a file with a missing or wrong checksum.
     skips_hash_check: bool,
-    /// How far the revision jumps ahead, with all before it compacted; zero for not at all.
+    /// Added to the revision, with all earlier history marked as compacted. Zero disables this.
     bump: i64,
-    /// The last revision that is kept; `None` for all.
+    /// The last revision to keep; `None` keeps all.
     revision: Option<i64>,
-    /// A log that goes on from the backup.
+    /// A WAL to replay on top of the backup.
     log: Option<PathBuf>,
 }
 
 impl Restore {
-    /// Restores, and answers the revision of the newest row. After an error there is no member in the directory.
+    /// Runs the restore and returns the revision of the newest row. After an error the directory contains no member.
     fn run(&self, patience: Duration) -> Result<i64, ToolError> {
         let source = Source::open(&self.file, patience)?;
         let is_checked = !self.skips_hash_check && !self.file.is_dir();
@@ -72,24 +77,26 @@ impl Restore {
         let clear = || [&log, &staged].into_iter().try_for_each(|path| remove(path));
         clear()?;
         let written = std::thread::scope(|scope| {
-            // Both read the whole file, and take about as long.
+            // Verifying and restoring each read the whole file and take about as long, so run them concurrently.
             let checking = expected.map(|expected| scope.spawn(move || expected.check(&self.file)));
             let written = now(self.write(&disk, source, &staged, &log));
             checking.map_or(Ok(()), |checking| checking.join().expect("hashing does not panic")).and(written)
         });
         let restored = written.and_then(|revision| {
-            // The log first: without its store no member starts on it, while etcd would found a cluster on a store without one.
+            // Rename the WAL first. No member starts on this WAL without its store, but etcd would bootstrap a new
+            // cluster on a store without a WAL.
             if is_apart {
                 now(appear(&disk, &log, &wal_dir))?;
             }
             now(appear(&disk, &staged, &member))?;
             Ok(revision)
         });
-        // The first failure is what counts.
+        // Cleanup is best effort; report the original error.
         restored.inspect_err(|_| drop(clear()))
     }
 
-    /// Takes the data directory, unless it or the log's has anything that could be lost.
+    /// Creates and locks the data directory. Fails if it holds anything that could be lost, or if the WAL directory
+    /// exists.
     async fn claim(&self, disk: &RealDisk) -> Result<File, ToolError> {
         let MemberPaths { data_dir, wal_dir } = &self.places;
         disk.create_dir_all(data_dir).await.map_err(Fault::disk("create", data_dir))?;
@@ -109,7 +116,8 @@ impl Restore {
         Ok(claim)
     }
 
-    /// Writes store, `.snap` file and log of a member that has applied the entries of all founders.
+    /// Writes the store, `.snap` file and WAL of a member that has applied the bootstrap entries of all initial
+    /// members.
     async fn write(&self, disk: &RealDisk, mut source: Source, staged: &Path, log: &Path) -> Result<i64, ToolError> {
         let (snap_dir, founders) = (staged.join("snap"), &self.cluster.founders);
         disk.create_dir_all(&snap_dir).await.map_err(Fault::disk("create", &snap_dir))?;

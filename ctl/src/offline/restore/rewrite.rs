@@ -1,4 +1,7 @@
-//! The rows of a backup, in one pass into a database of the new cluster: other members, another place in the log, no revision behind the one that is asked for, and everything else as it was.
+//! Rewrites a backup's rows into the new cluster's database, in one pass.
+//!
+//! The members and the applied log position are replaced, and revisions after the requested one are dropped. Everything
+//! else is copied unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -15,10 +18,10 @@ use crate::offline::bbolt_copy::{BboltCopy, Edits};
 use crate::offline::source::{Format, Source, bucket, unfit};
 use crate::output::note;
 
-/// Seconds of a lease that ended behind the revision that is restored. Its own time went with it.
+/// TTL in seconds for a lease that ended after the restored revision. Its original TTL was deleted with it.
 const REVIVED_TTL: i64 = 300;
 
-/// Writes the database of a member that has applied everything up to `mark`. Answers the revision of its newest row.
+/// Writes the database of a member that has applied everything up to `mark`. Returns the revision of its newest row.
 pub(super) fn database(source: &Source, restore: &Restore, mark: LogPosition, path: &Path) -> Result<i64, Fault> {
     let tables = source.tables()?;
     for needed in [Bucket::Key, Bucket::Members, Bucket::Meta].map(Bucket::name) {
@@ -27,7 +30,7 @@ pub(super) fn database(source: &Source, restore: &Restore, mark: LogPosition, pa
         }
     }
     let (mut copy, mut revision, mut needed_leases) = (BboltCopy::create(source, path)?, 0, BTreeSet::new());
-    // In the order of their names, so `key` comes before `lease` and `meta`.
+    // Buckets are in name order, so keys are processed before leases and metadata.
     for table in &tables {
         match bucket(table) {
             Some(Bucket::Key) => (revision, needed_leases) = keys(source, restore, &mut copy)?,
@@ -45,7 +48,8 @@ pub(super) fn database(source: &Source, restore: &Restore, mark: LogPosition, pa
     copy.finish().map(|()| revision)
 }
 
-/// Copies the history, and ends it with an empty row `bump` revisions later, as etcd does. Answers the revision and, where history is cut, the leases of the keys there.
+/// Copies the key history and, as etcd does, appends an empty row `bump` revisions later. Returns the last revision
+/// and, if history is truncated, the leases of the keys that exist at that point.
 fn keys(source: &Source, restore: &Restore, copy: &mut BboltCopy<'_>) -> Result<(i64, BTreeSet<LeaseId>), Fault> {
     let (compacted, last) = (source.compacted()?, restore.revision.unwrap_or(i64::MAX));
     if last < compacted {
@@ -88,13 +92,14 @@ fn keys(source: &Source, restore: &Restore, copy: &mut BboltCopy<'_>) -> Result<
     Ok((revision, leased.into_values().collect()))
 }
 
-/// Leases have no history. A key that comes back without its lease would never go.
+/// Recreates the `missing` leases that the backup lacks. Leases have no history, and a key restored without its lease
+/// would never expire.
 fn leases(source: &Source, mut missing: BTreeSet<LeaseId>) -> Result<Edits, Fault> {
     let mut rows = Vec::new();
     source.scan(Bucket::Lease.name(), &mut |key, value| {
         let row = decode_lease(key, value).map_err(|cause| source.damaged(&cause))?;
         missing.remove(&row.id);
-        // As in an export: etcd would renew it for no more than detcd has noted as left.
+        // Clear the TTL checkpoint, as an export does: etcd would otherwise renew the lease only for the remaining TTL.
         if row.remaining != 0 && matches!(source.format, Format::Lmdb(_)) {
             rows.push(LeaseRow { remaining: 0, ..row });
         }

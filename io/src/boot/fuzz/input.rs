@@ -1,8 +1,13 @@
-//! The bytes that [`start`](super::start) reads, and their writing for seeds.
+//! Decodes the input of [the fuzz entry point](super::start), and encodes seeds for it.
 //!
-//! One byte of choices, then items. An item is a head byte, two bytes of length (little endian) and so many bytes. A head
-//! below 0x40 is a file, below 0x80 a directory, below 0xc0 a row of the store; its low bits choose the place or the bucket. Below 0xe0 it is
-//! what the log says, if no file is in its place; below 0xf0 a member of a cluster that runs; else the text of the initial cluster.
+//! The input is one byte of option bits, followed by items. An item is a tag byte, a two-byte little-endian length, and
+//! that many bytes. The tag selects the kind of item:
+//! - Below 0x40: a file. The low bits select its path.
+//! - Below 0x80: a directory. The low bits select its path.
+//! - Below 0xc0: a store row. The low bits select its bucket.
+//! - Below 0xe0: WAL content, used if no file exists at the segment's path.
+//! - Below 0xf0: a member of a running cluster.
+//! - Otherwise: the text of the initial cluster.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -38,7 +43,8 @@ const LOG: u8 = 0xc0;
 const OTHER: u8 = 0xe0;
 const CLUSTER: u8 = 0xf0;
 
-/// Where a file or a directory can be. The first two are segments of a log, whose first two bytes are the numbers in their names.
+/// The paths that a file or directory item can select. The first two are WAL directories: such an item is a segment,
+/// and its first two bytes are the sequence number and index in its name.
 const PLACES: [&str; 27] = [
     "d/member/wal",
     "w",
@@ -69,21 +75,22 @@ const PLACES: [&str; 27] = [
     "d/member/lmdb/importing",
 ];
 const SEGMENT_PLACES: usize = 2;
-/// The store's file.
+/// Index of the LMDB data file.
 const STORE_PLACE: u8 = 13;
-/// The database of etcd.
+/// Index of etcd's database.
 const DATABASE_PLACE: u8 = 9;
-/// The directory of the database.
+/// Index of the directory that holds etcd's database.
 const SNAP_PLACE: u8 = 8;
-/// What an import leaves until it is finished.
+/// Index of the marker of an unfinished import.
 const MARKER_PLACE: u8 = 26;
-/// Where a claim's write test puts a file.
+/// Index of the write probe file.
 const TOUCH_PLACE: u8 = 17;
 
-/// The bytes that [`start`](super::start) reads as a member's log of these segments and a store with one member, applied up to a place.
+/// Encodes a [fuzz input](super::start): a WAL of these segments, and a store with one member that has applied up to
+/// `applied`.
 ///
 /// # Panics
-/// If a number or a length does not fit into the bytes that it has.
+/// If a number or length does not fit its field.
 #[must_use]
 pub fn of_log(segments: &[(Name, Vec<u8>)], member: MemberId, applied: LogPosition) -> Vec<u8> {
     let mut input = vec![0];
@@ -92,10 +99,10 @@ pub fn of_log(segments: &[(Name, Vec<u8>)], member: MemberId, applied: LogPositi
     input
 }
 
-/// The bytes that [`start`](super::start) reads as a directory of etcd's: a log of these segments and a database.
+/// Encodes a [fuzz input](super::start): an etcd data directory with these WAL segments and this database.
 ///
 /// # Panics
-/// If a number or a length does not fit into the bytes that it has.
+/// If a number or length does not fit its field.
 #[must_use]
 pub fn of_import(segments: &[(Name, Vec<u8>)], database: &[u8]) -> Vec<u8> {
     let mut input = vec![0];
@@ -104,7 +111,8 @@ pub fn of_import(segments: &[(Name, Vec<u8>)], database: &[u8]) -> Vec<u8> {
     input
 }
 
-/// The bytes that [`start`](super::start) reads as the same, imported by a start that ended before it was done. `marker` is what it left.
+/// Encodes a [fuzz input](super::start): an etcd data directory whose import was interrupted. `marker` is the content
+/// of the import marker.
 ///
 /// # Panics
 /// If the directory cannot be imported.
@@ -120,7 +128,7 @@ pub fn of_unfinished_import(segments: &[(Name, Vec<u8>)], database: &[u8], marke
     input
 }
 
-/// The bytes that [`start`](super::start) reads as a second member, `b`, that joins a cluster: these members run.
+/// Encodes a [fuzz input](super::start): a second member, `b`, joins a cluster of the `running` members.
 #[must_use]
 pub fn of_join(running: &[[u8; 2]]) -> Vec<u8> {
     let mut input = vec![0b1_0110];
@@ -131,8 +139,8 @@ pub fn of_join(running: &[[u8; 2]]) -> Vec<u8> {
     input
 }
 
-/// The bytes that [`start`](super::start) reads as a log that says this, with a store that has applied so much unless it is zero; what an item is,
-/// is said in `io/src/wal/fuzz_log.rs`.
+/// Encodes a [fuzz input](super::start): a WAL built from `items` and, unless `applied` is zero, a store at that
+/// position. The items are described in `io/src/wal/fuzz_log.rs`.
 #[must_use]
 pub fn of_items(items: &[&[u8]], applied: LogPosition) -> Vec<u8> {
     let mut input = vec![0];
@@ -146,7 +154,8 @@ pub fn of_items(items: &[&[u8]], applied: LogPosition) -> Vec<u8> {
     input
 }
 
-/// The bytes that [`start`](super::start) reads as a directory of etcd's whose log says this, and whose database has applied so much.
+/// Encodes a [fuzz input](super::start): an etcd data directory with a WAL built from `items` and a database at
+/// `applied`.
 #[must_use]
 pub fn of_import_with_items(items: &[&[u8]], applied: LogPosition) -> Vec<u8> {
     let [own, ..] = members_of(&what_is_asked(0).asked);
@@ -159,14 +168,14 @@ pub fn of_import_with_items(items: &[&[u8]], applied: LogPosition) -> Vec<u8> {
     input
 }
 
-/// The same, with a file where a claim's write test puts one.
+/// Adds a file at the write probe's path to `input`.
 #[must_use]
 pub fn with_touch(mut input: Vec<u8>) -> Vec<u8> {
     put_item(&mut input, TOUCH_PLACE, b"x");
     input
 }
 
-/// The same, cut short in the import that made its store.
+/// Adds the marker of an interrupted import to `input`.
 #[must_use]
 pub fn in_import(mut input: Vec<u8>) -> Vec<u8> {
     put_item(&mut input, DIRECTORY + SNAP_PLACE, b"");
@@ -181,16 +190,16 @@ fn put_segments(input: &mut Vec<u8>, segments: &[(Name, Vec<u8>)]) {
     }
 }
 
-/// A store that names this member and has applied so much.
+/// Appends a store that contains this member and has applied up to `applied`.
 fn put_store(input: &mut Vec<u8>, member: MemberId, applied: LogPosition) {
-    // The rows lie in memory; this file says that there is a store.
+    // The rows live in memory; this file only signals that a store exists.
     put_item(input, STORE_PLACE, b"store");
     for (bucket, key, value) in store_of(member, applied) {
         put_stored(input, bucket, &key, &value);
     }
 }
 
-/// Its rows.
+/// The rows of such a store.
 fn store_of(member: MemberId, applied: LogPosition) -> [(Bucket, Bytes, Bytes); 3] {
     let row = format!("{{\"id\":{},\"peerURLs\":[\"http://h:1\"]}}", member.0);
     let (index, term) = (applied.index.0.to_be_bytes(), applied.term.0.to_be_bytes());
@@ -203,7 +212,7 @@ fn store_of(member: MemberId, applied: LogPosition) -> [(Bucket, Bytes, Bytes); 
     rows.map(|(bucket, key, value)| (bucket, bytes(key), bytes(value)))
 }
 
-/// A row of the store.
+/// Appends one store row.
 fn put_stored(input: &mut Vec<u8>, bucket: Bucket, key: &[u8], value: &[u8]) {
     let place = Bucket::ALL.iter().position(|each| *each == bucket).expect("every bucket is listed");
     let length = u8::try_from(key.len()).expect("a short key");
@@ -242,12 +251,12 @@ impl World {
     }
 }
 
-/// Whom a made-up log can name: the member that is asked for, the other one of a cluster of two, and two that are not.
+/// The members that a generated WAL can refer to: the two possible initial members, and two others.
 fn members_of(asked: &StartOptions) -> [Member; 4] {
     let urls = [2380, 2381, 2382].map(|port| Url::parse(&format!("http://localhost:{port}")).expect("a URL"));
     let member = |id: MemberId, url: &Url| Member { id, peer_urls: vec![url.to_string()], ..Member::default() };
     let founder = |url: &Url| member(member_id(core::slice::from_ref(url), &asked.token), url);
-    // The last one claims the first one's URL.
+    // The last one reuses the first one's URL.
     [founder(&urls[0]), founder(&urls[1]), member(MemberId(7), &urls[2]), member(MemberId(8), &urls[0])]
 }
 
@@ -258,7 +267,8 @@ fn made_log(asked: &StartOptions) -> MadeLog {
     MadeLog::begin(members, cluster_id(&founders).0)
 }
 
-/// A member of a cluster that runs: which one, whether it only listens, whether it has served.
+/// Adds a member of a running cluster. The bytes select the member, whether it is a learner, and whether it has served
+/// clients.
 fn put_other(asked: &mut StartOptions, bytes: &[u8]) {
     let [which, rest @ ..] = bytes else { return };
     let has = |bit: u8| rest.first().is_some_and(|byte| byte & (1 << bit) != 0);

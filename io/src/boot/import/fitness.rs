@@ -1,7 +1,7 @@
-//! Whether a database of etcd and the log beside it are a member that this version can be.
+//! Checks whether this version can run the member described by an etcd database and its WAL.
 //!
-//! Invariant: reads only. What etcd can be and detcd cannot is refused by name, whether the database has it or entries that
-//! it has not applied yet.
+//! Invariant: this module only reads. An etcd feature that detcd does not support is rejected by name, whether it
+//! occurs in the database or in entries that have not been applied yet.
 
 use detcd_core::command::{AuthCommand, Command};
 use detcd_core::ids::{Index, Term};
@@ -20,7 +20,8 @@ use crate::fault::Fault;
 use crate::store::buckets::{Bucket, KEY_BYTES_MAX};
 use crate::wal;
 
-/// The database that counts: etcd's own or, if that is behind the log's newest mark, the one that a leader sent for it and that etcd would have put in its place.
+/// Opens the database to import. This is etcd's own, unless it is behind the WAL's newest snapshot record and the
+/// leader's snapshot for that index exists; etcd would then have installed that one.
 pub(super) async fn choose<D: Disk>(disk: &D, places: &MemberPaths) -> Result<Source<D::File>, BootError> {
     let source = Source::open(disk, places.etcd_store()).await?;
     let base = newest_mark(disk, places).await?;
@@ -37,7 +38,7 @@ pub(super) async fn newest_mark<D: Disk>(disk: &D, places: &MemberPaths) -> Resu
     Ok(marks.last().map_or(LogPosition::ZERO, |marked| marked.mark))
 }
 
-/// Checks a database against the log of its member.
+/// Checks a database against its member's WAL.
 pub(super) async fn check<D: Disk>(disk: &D, start: &Start, source: &Source<D::File>) -> Result<(), BootError> {
     let Start { places, asked, .. } = start;
     let applied = source.applied();
@@ -80,7 +81,7 @@ pub(super) async fn check<D: Disk>(disk: &D, start: &Start, source: &Source<D::F
     Ok(())
 }
 
-/// What of an entry this version cannot carry out, if it cannot. Members follow.
+/// Describes what this version cannot apply in an entry, if anything. Membership changes are applied to `membership`.
 fn on_entry(entry: &Entry, membership: &mut Membership) -> Option<String> {
     match entry.kind {
         EntryKind::Normal if entry.payload.is_empty() => None,
@@ -100,7 +101,7 @@ fn on_entry(entry: &Entry, membership: &mut Membership) -> Option<String> {
     }
 }
 
-/// What of a user or role apply would not keep as etcd does, if there is something.
+/// Describes what detcd would not store as etcd does in a user or role command, if anything.
 fn unkept(command: &AuthCommand) -> Option<String> {
     let (name, password, hash) = match command {
         AuthCommand::UserAdd(add) if add.no_password == Some(true) => (&add.name, "", ""),
@@ -114,7 +115,7 @@ fn unkept(command: &AuthCommand) -> Option<String> {
     if KEY_BYTES_MAX < name.len() {
         return Some(format!("a name of {} bytes for a user or role", name.len()));
     }
-    // etcd's members hash such a password when they apply it, each for itself.
+    // etcd members each hash such a password independently when they apply the entry.
     let is_clear = hash.is_empty() && !password.is_empty();
     is_clear.then(|| "a password in clear, as etcd logged it before 3.5".to_owned())
 }

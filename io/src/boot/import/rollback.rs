@@ -1,9 +1,11 @@
-//! Rollback by swapping the binary: an export in place, and what the next start of detcd makes of two stores.
+//! Supports rollback by swapping the binary: the in-place export, and how the next detcd start chooses between two
+//! stores.
 //!
-//! Both programs share the WAL, so the export is only `member/snap/db`. A marker in our store names that file's bbolt
-//! transaction. etcd commits to its database before it appends to the WAL, so an unchanged file means that it has not run.
+//! Both programs share the WAL, so the export is only `member/snap/db`. A marker in detcd's store records that file's
+//! bbolt transaction. etcd commits to its database before it appends to the WAL, so an unchanged file means that etcd
+//! has not run.
 //!
-//! Invariant: detcd never writes while `member/snap/db` exists, so etcd never finds a database of an earlier run.
+//! Invariant: detcd never writes while `member/snap/db` exists, so etcd never finds a stale database.
 
 use std::path::{Path, PathBuf};
 
@@ -27,7 +29,7 @@ const STAGED: &str = "db.tmp.export";
 /// Free space that an export needs beyond the store's live data.
 const SLACK_BYTES: u64 = 4 << 20;
 
-/// The file that names an export in place.
+/// The path of the marker file that identifies an in-place export.
 #[must_use]
 pub fn marker(places: &MemberPaths) -> PathBuf {
     places.store().join(MARKER)
@@ -36,14 +38,14 @@ pub fn marker(places: &MemberPaths) -> PathBuf {
 /// Writes a stopped member's store as `member/snap/db`, atomically. The caller holds the directory's lock.
 ///
 /// # Errors
-/// There is not enough disk space, the store is behind the WAL, or the disk failed. Then there is no export.
+/// There is not enough disk space, the store is behind the WAL, or a disk operation failed. No export is created.
 pub async fn export<D: Disk, B: Backend>(disk: &D, places: &MemberPaths, backend: &B) -> Result<Digest, BootError> {
     let staged = places.snap().join(STAGED);
     let exported = stage(disk, places, backend, &staged).await;
     let digest = match exported {
         Ok(digest) => digest,
         Err(error) => {
-            // The failure is what counts.
+            // Cleanup is best effort; report the original error.
             let _ = disk.remove_file(&staged).await;
             return Err(error);
         }
@@ -76,8 +78,8 @@ async fn stage<D: Disk, B: Backend>(
     Ok(digest)
 }
 
-/// Whether `member/snap/db` adds nothing to our store: an export that etcd has not opened, or the empty database that
-/// etcd leaves when it fails to start without an export.
+/// Whether `member/snap/db` adds nothing to detcd's store. It is then either an export that etcd has not opened, or the
+/// empty database that etcd leaves when it fails to start without an export.
 pub async fn is_unused<D: Disk>(disk: &D, places: &MemberPaths) -> bool {
     let Ok(source) = fitness::choose(disk, places).await else { return false };
     let exported = read_all(disk, &marker(places), MARKER_BYTES_MAX).await;
@@ -86,10 +88,11 @@ pub async fn is_unused<D: Disk>(disk: &D, places: &MemberPaths) -> bool {
         || source.applied().index == Index::ZERO && !has_keys
 }
 
-/// Removes `member/snap/db` if it [`is_unused`], and returns whether it did. The caller holds the locks of the directory and of the WAL.
+/// Removes `member/snap/db` if it [`is_unused`], and returns whether it did. The caller holds the locks of the
+/// directory and of the WAL.
 ///
 /// # Errors
-/// The disk failed.
+/// A disk operation failed.
 pub async fn retire_unused<D: Disk>(disk: &D, places: &MemberPaths) -> Result<bool, Fault> {
     if !is_unused(disk, places).await {
         return Ok(false);
@@ -108,7 +111,7 @@ pub(super) async fn choose_etcd_store<D: Disk>(disk: &D, start: &Start) -> Resul
         return Ok(false);
     }
     let was_exported = exists(disk, &marker(places)).await.map_err(Fault::disk("look for", &marker(places)))?;
-    // Without an export, a file that is not this member's database was put there by hand.
+    // Without an export, a file that is not this member's database was put there manually.
     let refuse = |error| if was_exported { error } else { BootError::Refused(StartRefusal::TwoStores) };
     let source = fitness::choose(disk, places).await.map_err(refuse)?;
     fitness::check(disk, start, &source).await.map_err(refuse)?;
@@ -120,7 +123,7 @@ pub(super) async fn choose_etcd_store<D: Disk>(disk: &D, start: &Start) -> Resul
             return Err(StartRefusal::TwoStores.into());
         }
     }
-    // The saved index belongs to the store that goes.
+    // The saved index belongs to the store that is being replaced.
     let _ = disk.remove_file(&places.key_index()).await;
     discard(disk, &places.stale_store()).await?;
     disk.rename(&places.store(), &places.stale_store()).await.map_err(Fault::disk("rename", &places.store()))?;
@@ -129,7 +132,7 @@ pub(super) async fn choose_etcd_store<D: Disk>(disk: &D, start: &Start) -> Resul
     Ok(true)
 }
 
-/// Removes the remains of an export after a successful start. What stays because of an error is harmless.
+/// Removes the leftovers of an export after a successful start. Errors are ignored, because the leftovers are harmless.
 pub(in crate::boot) async fn clean_up<D: Disk>(disk: &D, places: &MemberPaths) {
     for path in [marker(places), places.snap().join(STAGED)] {
         if exists(disk, &path).await.unwrap_or(false) {

@@ -1,6 +1,8 @@
-//! etcd's database as a source of rows: its tables by name, the few facts that decide, and every row in the order of our tables.
+//! Reads an etcd database for import: its buckets, the metadata needed for validation, and all rows in detcd's bucket
+//! order.
 //!
-//! Invariant: rows leave as etcd stored them, but for one: the version of the layout is what etcd's own start would make of it.
+//! Invariant: rows are returned as etcd stored them, except for the storage version, which is set to what etcd would
+//! write after startup.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,15 +20,15 @@ use crate::store::buckets::{self, Bucket, KEY_BYTES_MAX, RevisionKey};
 use crate::store::crc::Crc32c;
 use crate::store::layout_of;
 
-/// Rows of the tables `meta`, `cluster` and `members`; etcd has a handful.
+/// Row limit for the meta, cluster and members buckets. etcd stores only a handful of rows in them.
 const SMALL_ROWS_MAX: usize = 1_000;
-/// Rows of `members_removed`, since etcd never forgets whom it removed.
+/// Row limit for `members_removed`, which etcd never prunes.
 const MANY_ROWS_MAX: usize = 100_000;
 
-/// Rows of a table that is held in memory.
+/// The rows of a bucket that is held in memory.
 type Small = BTreeMap<Bytes, Bytes>;
 
-/// An open database.
+/// An open etcd database.
 pub(super) struct Source<F> {
     reader: Reader<F>,
     path: PathBuf,
@@ -35,15 +37,15 @@ pub(super) struct Source<F> {
     applied: Applied,
 }
 
-/// The rows of one table on their way.
+/// An iterator over the rows of one bucket.
 pub(super) enum Rows<'a, F> {
-    /// From the file.
+    /// Read from the file.
     Stored(&'a Path, Bucket, Cursor<'a, F>),
-    /// From memory.
+    /// Read from memory.
     Held(std::collections::btree_map::Iter<'a, Bytes, Bytes>),
 }
 
-/// What was in a set of rows: two of them with one digest are the same.
+/// A fingerprint of a sequence of rows, used to verify a copy.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) struct Digest {
     rows: u64,
@@ -51,7 +53,7 @@ pub(super) struct Digest {
     crc: u32,
 }
 
-/// A digest on its way.
+/// Computes a [`Digest`] incrementally.
 pub(super) struct Digesting {
     rows: u64,
     bytes: u64,
@@ -85,7 +87,7 @@ impl Digest {
 }
 
 impl<F: File> Source<F> {
-    /// Opens the database at `path` and reads what decides.
+    /// Opens the database at `path` and reads its metadata.
     pub(super) async fn open<D: Disk<File = F>>(disk: &D, path: PathBuf) -> Result<Self, Fault> {
         Self::open_within(disk, path, u64::MAX).await
     }
@@ -119,23 +121,22 @@ impl<F: File> Source<F> {
         Ok(source)
     }
 
-    /// The file.
     pub(super) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// What the database has applied.
+    /// The index and term of the last applied entry.
     pub(super) const fn applied(&self) -> Applied {
         self.applied
     }
 
-    /// What tells this state of the file from any other.
+    /// A string that distinguishes this state of the file from any other.
     pub(super) fn identity(&self) -> String {
         let meta = self.reader.meta();
         format!("transaction {} with {} pages, applied {}\n", meta.txid, meta.high_water, self.applied.index)
     }
 
-    /// The members, and those that left.
+    /// The current and the removed members.
     pub(super) async fn membership(&self) -> Result<Membership, Fault> {
         let rows = self.small(Bucket::Members).await?;
         let decode = |(key, value): (&Bytes, &Bytes)| {
@@ -152,12 +153,12 @@ impl<F: File> Source<F> {
             .ok_or_else(|| self.unfit("members: an id is both a member and removed".to_owned()))
     }
 
-    /// A row of a small table.
+    /// Looks up one row of a small bucket.
     pub(super) async fn row(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Bytes>, Fault> {
         Ok(self.small(bucket).await?.remove(key))
     }
 
-    /// The rows of a table, in order.
+    /// The rows of a bucket, in key order.
     pub(super) fn rows(&self, bucket: Bucket) -> Rows<'_, F> {
         match self.trees.get(&bucket) {
             Some(tree) if bucket != Bucket::Meta => Rows::Stored(&self.path, bucket, self.reader.rows(tree)),
@@ -192,7 +193,8 @@ impl<F: File> Source<F> {
         bytes.map(u64::from_be_bytes).map_err(|_| self.unfit(format!("{}: not eight bytes", key.escape_ascii())))
     }
 
-    /// The version of the layout from now on: that of the cluster, as etcd would write it soon after its start, whatever it was before.
+    /// The storage version to use from now on. It follows the cluster version, whatever was stored before, as etcd
+    /// would set it soon after startup.
     async fn layout(&self) -> Result<Option<Bytes>, Fault> {
         let version = |what: &str, bytes: &Bytes| {
             let parsed = std::str::from_utf8(bytes).ok().and_then(Version::parse);
@@ -213,7 +215,7 @@ impl<F: File> Source<F> {
 static NOTHING: Small = Small::new();
 
 impl<F: File> Rows<'_, F> {
-    /// The next row; `None` at the end.
+    /// Returns the next row, or `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<(Bytes, Bytes)>, Fault> {
         match self {
             Self::Held(rows) => Ok(rows.next().map(|(key, value)| (key.clone(), value.clone()))),

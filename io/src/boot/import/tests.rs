@@ -1,4 +1,5 @@
-//! A copy that is not what was read is refused, and so is a store that is not what its sender says.
+//! Tests that an import rejects a copy that differs from its source, and a snapshot that differs from its sender's
+//! metadata.
 
 use std::path::{Path, PathBuf};
 
@@ -23,7 +24,7 @@ use crate::wal::fuzz::ready;
 
 const DATABASE: &str = "db";
 
-/// What becomes of the last row of a transaction.
+/// What happens to the last row of each transaction.
 #[derive(Clone, Copy, Debug)]
 enum Loss {
     Nothing,
@@ -31,7 +32,7 @@ enum Loss {
     ItsValue,
 }
 
-/// A store in memory that does not keep what it was given, and says that it did.
+/// An in-memory backend that loses data but reports success.
 #[derive(Clone)]
 struct Losing(MemoryBackend, Loss);
 

@@ -1,4 +1,4 @@
-//! Any bytes as the rows of a store, with checksums made right, behind a message that fits them.
+//! Fuzzes row stream snapshots: arbitrary bytes with corrected checksums, after a matching header.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use detcd_core::ids::Term;
@@ -14,15 +14,15 @@ use crate::store::memory::{MemoryBackend, Tables};
 use crate::store::online_copy::Chunk;
 use crate::store::row_stream::{Frame, RowDecoder, RowEncoder};
 
-/// Takes the bytes for rows, and answers what became of them.
+/// Processes the input as a row stream and returns the outcome.
 ///
 /// # Panics
-/// If a promise is broken: then there is a bug.
+/// If an invariant is violated.
 #[must_use]
 pub fn receive_rows(input: &[u8]) -> Outcome {
     let (mut plan, stream) = planned(input);
     if plan.trouble == Trouble::Spool {
-        // Rows have no file of their own.
+        // A row stream is not written to a file first.
         plan.trouble = Trouble::Stage;
     }
     let stream = sealed(stream);
@@ -37,10 +37,10 @@ pub fn receive_rows(input: &[u8]) -> Outcome {
     judge(&world, (mark, plan), result, || sent)
 }
 
-/// The rows of etcd's database file, as a leader sends them.
+/// Encodes an etcd database as the row stream that a leader would send.
 ///
 /// # Panics
-/// If it is none.
+/// If the database is invalid.
 #[must_use]
 pub fn rows_of(database: &[u8]) -> Vec<u8> {
     let store = MemoryBackend::holding(tables(database).expect("a database"));
@@ -49,7 +49,7 @@ pub fn rows_of(database: &[u8]) -> Vec<u8> {
     pieces.map_while(|piece| piece.ok().filter(|piece| !piece.is_empty())).flatten().collect()
 }
 
-/// The stream in the plan's steps, all waiting already. One that is cut lacks its last byte.
+/// Queues the whole stream in chunks of the plan's size. An injected disconnect drops the last byte.
 pub(super) fn arriving(stream: &Bytes, plan: Plan) -> SentStore {
     let stream = &stream[..stream.len().saturating_sub(usize::from(plan.trouble == Trouble::Cut))];
     let (parts, taken) = mpsc::channel(stream.len() + 1);
@@ -57,7 +57,7 @@ pub(super) fn arriving(stream: &Bytes, plan: Plan) -> SentStore {
     SentStore::Rows(taken)
 }
 
-/// The same frames with right checksums, up to the one that says the end.
+/// Recomputes the checksums of all frames up to the end marker.
 fn sealed(mut stream: &[u8]) -> Bytes {
     let (mut sealed, mut crc) = (Vec::new(), 0);
     while let Ok(length) = { stream }.try_get_u32()

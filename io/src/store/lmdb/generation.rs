@@ -1,4 +1,7 @@
-//! One LMDB environment: a file, its map, its tables. The store moves from one to the next when it is defragmented, or a leader sends another; whoever still reads the old one keeps it.
+//! One LMDB environment: its file, memory map and tables.
+//!
+//! The store switches to a new generation after a defragmentation or after installing a leader's snapshot. Readers of
+//! the old generation keep it alive.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -17,50 +20,50 @@ use super::super::meta;
 use crate::disk;
 use crate::fault::Fault;
 
-/// Address space to ask for. Halved while the machine refuses.
+/// Initial size of the memory map. Halved until the OS accepts it.
 const MAP_BYTES_WANTED: usize = 1 << 40;
-/// Below this a member could not work for long: opening fails instead.
+/// Smallest acceptable memory map. A member would soon outgrow a smaller one, so opening fails instead.
 const MAP_BYTES_LEAST: usize = 1 << 30;
-/// Read transactions open at once. Each lives for one bounded call on one of a few threads.
+/// Maximum number of concurrent read transactions. Each lasts for one bounded call on one of a few threads.
 const READERS_MAX: u32 = 512;
-/// The length of LMDB's lock file: what it knows of itself, and a line of the cache for each reader.
+/// Size of LMDB's lock file: a header plus one cache line per reader.
 const LOCK_BYTES: u64 = 128 + 64 * READERS_MAX as u64;
-/// The file grows in such steps.
+/// The file grows in multiples of this size.
 const RESERVE_BYTES: u64 = 4 << 20;
 /// Space kept allocated behind the last page, for batches in flight, deletes and compactions on a full disk.
 const HEADROOM_BYTES_MIN: u64 = 64 << 20;
 /// Large stores keep this fraction of their size instead: a compaction step rewrites more branch pages there.
 const HEADROOM_DIVISOR: u64 = 32;
-/// What a defragmentation leaves of the reserve if the copy fits no other way.
+/// Reserve that remains during a defragmentation whose copy would not fit otherwise.
 const LAST_RESORT_BYTES: u64 = 1 << 20;
-/// Pages from a root to a leaf, at the most, and what changing them frees and takes besides.
+/// Upper bound on the pages in a root-to-leaf path, including those freed and allocated when the path changes.
 const PATH_PAGES: u64 = 8;
-/// Bytes of a row besides its key and value.
+/// Per-row overhead in addition to the key and value.
 const ROW_BYTES: u64 = 128;
-/// The same for a tombstone, which has no revisions, version or lease.
+/// Overhead of a tombstone, which has no revisions, version or lease.
 const TOMBSTONE_BYTES: u64 = 40;
 
-/// Where a new environment is made, in the directory that it is for.
+/// Subdirectory in which a new environment is created before it is renamed into place.
 const STAGED: &str = "new";
 
 type Table = Database<Raw, Raw>;
 
-/// The environment in one directory.
+/// The LMDB environment in one directory.
 pub(super) struct Generation {
     pub(super) env: Env<WithoutTls>,
     tables: [Table; Bucket::ALL.len()],
     file: fs::File,
     page_bytes: u64,
-    /// How far the file's room is known to be taken.
+    /// Length up to which the file is known to be preallocated, in bytes.
     reserved: AtomicU64,
-    /// Where it was opened.
+    /// The directory in which the environment was opened.
     pub(super) directory: PathBuf,
-    /// Whether commits are not synced.
+    /// Whether commits skip fsync.
     pub(super) skips_fsync: bool,
 }
 
 impl Generation {
-    /// Opens the environment in `directory`, which exists, and creates its tables where they are missing.
+    /// Opens the environment in `directory`, which must exist, and creates any missing tables.
     pub(super) fn open(directory: &Path, skips_fsync: bool) -> Result<Self, Fault> {
         let path = directory.join("data.mdb");
         if !disk_has(&path)? {
@@ -79,12 +82,12 @@ impl Generation {
         Ok(Self { env, tables, file, page_bytes, reserved, directory, skips_fsync })
     }
 
-    /// What LMDB said while it was to do something with the file.
+    /// Returns a `map_err` adapter for an LMDB error that occurred during `action`.
     pub(super) fn fault(&self, action: &'static str) -> impl Fn(heed::Error) -> Fault {
         move |error| fault(&self.directory, action, error)
     }
 
-    /// Closes the environment; the file is left.
+    /// Closes the environment and returns its data file.
     pub(super) fn into_file(self) -> fs::File {
         self.file
     }
@@ -99,14 +102,14 @@ impl Generation {
             Change::Put(kv) => self.stored_bytes((kv.key.len() + kv.value.len()) as u64 + ROW_BYTES),
             Change::Tombstone(key) => self.stored_bytes(key.len() as u64 + TOMBSTONE_BYTES),
         };
-        // Appended rows share one path of pages. Every row of another table may change a path of its own, but no page
-        // is copied twice.
+        // Appended rows share one path of pages. Each row of another table may change its own path, but no page is
+        // copied twice.
         let values = batch.tables.values().flatten().map(|value| self.stored_bytes(value.len() as u64 + ROW_BYTES));
         let others = Bucket::ALL.into_iter().filter(|bucket| *bucket != Bucket::Key);
         let pages =
             self.changed_pages(others, batch.tables.len()) + self.changed_pages([Bucket::Key], batch.dead.len());
         let row_bytes: u64 = batch.rows.iter().map(|each| row(&each)).chain(values).sum();
-        // A follower cannot refuse the leader's puts, but they must leave space for the delete and the compaction.
+        // A follower cannot reject the leader's puts, but they must leave space for a delete and a compaction.
         let has_puts = batch.rows.iter().any(|row| matches!(row.change, Change::Put(_)));
         self.reserve(pages * self.page_bytes + row_bytes + if has_puts { MINIMUM_RESERVE_BYTES } else { 0 })
     }
@@ -139,12 +142,12 @@ impl Generation {
             }
             Some(leaves.min(2 * rows) + branches)
         };
-        // The statistics cost a transaction, which a few rows are not worth.
+        // Reading the statistics needs a transaction, which is not worth it for a few rows.
         let tighter = if PATH_PAGES < rows { from_stats() } else { None };
         tighter.unwrap_or(u64::MAX).min(rows * PATH_PAGES)
     }
 
-    /// Bytes up to the end of the last page that was ever used.
+    /// Offset of the end of the last page ever used.
     fn used_bytes(&self) -> u64 {
         (self.env.info().last_page_number as u64 + 1) * self.page_bytes
     }
@@ -160,10 +163,10 @@ impl Generation {
         match disk::allocate(&self.file, wanted).map_err(Fault::disk("grow", &path)) {
             Ok(()) => self.reserved.store(wanted, Ordering::Relaxed),
             Err(fault) if fault.is_no_room() => {
-                // Before the next WAL segment can take what a defragmentation has released.
+                // Claim the space that a defragmentation released before the next WAL segment takes it.
                 self.fill_minimum_reserve()?;
-                // Free pages count, so that writes resume after a compaction. They may be too fragmented for a given
-                // batch, so half of the reserve must lie behind the last page.
+                // Count free pages, so that writes resume after a compaction. They may be too fragmented for a given
+                // batch, so half of the reserve must lie past the last page.
                 let length = self.file.metadata().map_err(Fault::disk("stat", &path))?.len();
                 let is_reusable = self.size()?.in_use + headroom + 2 * RESERVE_BYTES <= length;
                 return Ok(is_reusable && disk::allocate(&self.file, used + headroom / 2).is_ok());
@@ -192,11 +195,11 @@ impl Generation {
         Ok(true)
     }
 
-    /// Allocates `bytes` for a transaction before LMDB writes any of it. LMDB reports a write that a full disk cut
-    /// short as EIO, which cannot be told from a failing disk.
+    /// Allocates `bytes` for a transaction before LMDB writes any of it. LMDB reports a short write on a full disk as
+    /// EIO, which is indistinguishable from a disk failure.
     fn reserve(&self, bytes: u64) -> std::io::Result<()> {
         let used = self.used_bytes();
-        // The list of free pages takes eight bytes for each, and may be rewritten.
+        // The free list takes eight bytes per page and may be rewritten.
         let needed = used + used / self.page_bytes * 8 + 8 * PATH_PAGES * self.page_bytes + bytes;
         if needed <= self.reserved.load(Ordering::Relaxed) {
             return Ok(());
@@ -204,7 +207,7 @@ impl Generation {
         let rounded = needed.next_multiple_of(RESERVE_BYTES);
         let taken = match disk::allocate(&self.file, rounded) {
             Ok(()) => rounded,
-            // There may be just enough.
+            // The exact amount may still fit.
             Err(_) => disk::allocate(&self.file, needed).map(|()| needed)?,
         };
         self.reserved.store(taken, Ordering::Relaxed);
@@ -247,7 +250,7 @@ impl Generation {
     pub(super) fn size(&self) -> Result<Size, Fault> {
         let info = self.env.info();
         let transaction = self.env.read_txn().map_err(self.fault("read"))?;
-        // The two meta pages and the root of the table of tables.
+        // The two meta pages and the root of the main database.
         let mut pages = 3;
         for table in &self.tables {
             let stat = table.stat(&transaction).map_err(self.fault("read"))?;
@@ -260,7 +263,7 @@ impl Generation {
 
 /// The length to which the store's file must be truncated for a copy to fit, or `None` if that does not help.
 ///
-/// Another program may take what is released, so the minimum reserve stays unless the copy needs that, too.
+/// Another process may take the released space, so the minimum reserve is kept unless the copy needs it too.
 fn length_for_copy(size: Size, length: u64, free: &RangeInclusive<u64>) -> Option<u64> {
     let own_reserve = if size.pays_for_reserve() { 0 } else { MINIMUM_RESERVE_BYTES };
     // A copy has no free space within its pages, so it may be much smaller than what is in use here.
@@ -272,7 +275,7 @@ fn length_for_copy(size: Size, length: u64, free: &RangeInclusive<u64>) -> Optio
     (*free.start() < most && kept < length && least <= free.end() + released(kept)).then_some(kept)
 }
 
-/// Rows in order fill their pages; one that comes out of order finds its place.
+/// Appends the row, which fills pages completely. Falls back to a normal put if the key is out of order.
 fn append_or_put(table: &Table, transaction: &mut RwTxn<'_>, key: &[u8], value: &[u8]) -> Result<(), heed::Error> {
     match table.put_with_flags(transaction, PutFlags::APPEND, key, value) {
         Err(heed::Error::Mdb(MdbError::KeyExist)) => table.put(transaction, key, value),
@@ -280,7 +283,7 @@ fn append_or_put(table: &Table, transaction: &mut RwTxn<'_>, key: &[u8], value: 
     }
 }
 
-/// Opens the tables and makes those that are missing.
+/// Opens the tables, creating any that are missing.
 fn open_tables(env: &Env<WithoutTls>) -> Result<[Table; Bucket::ALL.len()], heed::Error> {
     let mut transaction = env.write_txn()?;
     let mut tables = Vec::with_capacity(Bucket::ALL.len());
@@ -291,7 +294,7 @@ fn open_tables(env: &Env<WithoutTls>) -> Result<[Table; Bucket::ALL.len()], heed
     Ok(tables.try_into().expect("one table for each bucket"))
 }
 
-/// Whether there is a file with anything in it.
+/// Whether `path` exists and is not empty.
 fn disk_has(path: &Path) -> Result<bool, Fault> {
     match fs::metadata(path) {
         Ok(found) => Ok(found.len() > 0),
@@ -300,8 +303,10 @@ fn disk_has(path: &Path) -> Result<bool, Fault> {
     }
 }
 
-/// Makes an environment with its tables, durable, and only then names it `path`. LMDB writes a new file's first pages in place: a power cut there leaves a file that
-/// no start can tell from a damaged one.
+/// Creates a durable environment with all tables in a staging directory, then renames its file to `path`.
+///
+/// LMDB writes the first pages of a new file in place. A power loss at that point would leave a file that startup
+/// cannot distinguish from a corrupt one.
 fn make(directory: &Path, path: &Path) -> Result<(), Fault> {
     let staged = directory.join(STAGED);
     match fs::remove_dir_all(&staged) {
@@ -312,15 +317,16 @@ fn make(directory: &Path, path: &Path) -> Result<(), Fault> {
     take_lock_room(&staged)?;
     let env = open_env(&staged, false)?;
     open_tables(&env).map_err(|error| fault(&staged, "make the tables of", error))?;
-    // The last handle closes it.
+    // Dropping the last handle closes the environment.
     drop(env);
     fs::rename(staged.join("data.mdb"), path).map_err(Fault::disk("rename", path))?;
-    // Nothing but LMDB's lock file is left there; if it stays, the next store that is made here removes it.
+    // Only LMDB's lock file remains. If removal fails, the next store created here cleans it up.
     let _ = fs::remove_dir_all(staged);
     Ok(())
 }
 
-/// Takes the room of LMDB's lock file. LMDB would make it with holes and write it through its map: on a full disk that is a signal that ends the process, not an error.
+/// Preallocates LMDB's lock file. LMDB would create it sparse and write it through a memory map, so a full disk would
+/// kill the process with a signal instead of returning an error.
 fn take_lock_room(directory: &Path) -> Result<(), Fault> {
     let path = directory.join("lock.mdb");
     let mut options = fs::File::options();
@@ -339,10 +345,11 @@ fn open_env(directory: &Path, skips_fsync: bool) -> Result<Env<WithoutTls>, Faul
         let mut options = EnvOpenOptions::new().read_txn_without_tls();
         options.map_size(map_bytes).max_readers(READERS_MAX).max_dbs(Bucket::ALL.len() as u32);
         if skips_fsync {
-            // SAFETY: a power cut may leave a file that is none, as the operator has chosen; the next start looks at it before it is mapped.
+            // SAFETY: the operator has accepted that a power loss may corrupt the file; the next startup checks it
+            // before mapping it.
             unsafe { options.flags(EnvFlags::NO_SYNC) };
         }
-        // SAFETY: the directory is locked for this process, and the file's metas and length were checked.
+        // SAFETY: this process holds the directory lock, and the file's meta pages and length were checked.
         match unsafe { options.open(directory) } {
             Ok(env) => return Ok(env),
             Err(error) if map_bytes / 2 >= MAP_BYTES_LEAST && is_too_large(&error) => map_bytes /= 2,
@@ -351,12 +358,12 @@ fn open_env(directory: &Path, skips_fsync: bool) -> Result<Env<WithoutTls>, Faul
     }
 }
 
-/// Linux says that it has no memory; Valgrind, that the length is invalid.
+/// Whether the map size was rejected. Linux reports out of memory; Valgrind reports an invalid length.
 fn is_too_large(error: &heed::Error) -> bool {
     matches!(error, heed::Error::Io(error) if matches!(error.kind(), ErrorKind::OutOfMemory | ErrorKind::InvalidInput))
 }
 
-/// What LMDB said, with the file that it is about. Calls of the system that failed are told as those of any other file.
+/// Converts an LMDB error into a fault that names the file. Failed system calls are reported as for any other file.
 fn fault(directory: &Path, action: &'static str, error: heed::Error) -> Fault {
     let path = directory.join("data.mdb");
     let cause = match error {

@@ -1,5 +1,7 @@
-//! Files that have lost their place to a copy. To let go of a large file at once keeps the file system's journal, and with it every sync of the log, waiting for tens of
-//! milliseconds; so its room is given back a bit at a time, once nobody reads it any more.
+//! Incrementally frees store files that were replaced by a copy.
+//!
+//! Deleting a large file at once stalls the file system journal, and with it every WAL fsync, for tens of milliseconds.
+//! The file is therefore truncated in steps once its last reader is gone.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -8,19 +10,19 @@ use std::sync::Arc;
 use super::super::backend::Release;
 use super::generation::Generation;
 
-/// How much of a file is given back at once.
+/// Bytes freed per step.
 const STEP_BYTES: u64 = 8 << 20;
 
-/// One such file.
+/// A store file waiting to be freed.
 pub(super) enum Replaced {
-    /// Somebody may still read it.
+    /// The environment is open and may still have readers.
     Read(Arc<Generation>),
-    /// Nobody does; what is left of it.
+    /// The environment is closed, and the file is being truncated.
     Left(fs::File),
 }
 
 impl Replaced {
-    /// Does the next bit of it.
+    /// Performs the next step. Returns the progress and the new state, or `None` when finished.
     pub(super) fn release(self) -> std::io::Result<(Release, Option<Self>)> {
         match self {
             Self::Read(generation) => Ok(match Arc::try_unwrap(generation) {
@@ -29,7 +31,7 @@ impl Replaced {
             }),
             Self::Left(file) => {
                 let found = file.metadata()?;
-                // Somebody keeps it under another name.
+                // The file has another hard link, so it must stay intact.
                 if 0 < found.nlink() {
                     return Ok((Release::Done, None));
                 }

@@ -1,10 +1,10 @@
-//! What a log promises where a leader sends a whole store.
+//! Tests of the WAL's invariants when a snapshot is received from the leader.
 
 use std::slice;
 
 use super::*;
 
-/// A store that a leader sent stands at `index` in term 2.
+/// The write that records a leader's snapshot at `index` in term 2.
 fn installed(index: u64) -> Write {
     let mark = LogPosition { index: Index(index), term: Term(2) };
     let snapshot = Some(Snapshot { mark, configuration: Configuration::of_voters([MemberId(7), MemberId(8)]) });
@@ -14,7 +14,7 @@ fn installed(index: u64) -> Write {
 #[test]
 fn a_store_that_a_leader_sent_voids_what_was_before_it() {
     let later = |index| Entry { term: Term(2), ..entry(index, "new") };
-    // A log that ends before the snapshot, and one that has other entries there and behind.
+    // One log ends before the snapshot; the other has conflicting entries at and after it.
     for old in [4, 12] {
         let (disk, mut wal) = new_log(4096);
         wal.append(&write((1..=old).map(|index| entry(index, "old")).collect(), Some(state(1, 3))));
@@ -37,7 +37,7 @@ fn after_a_store_that_a_leader_sent_the_log_goes_on_behind_it() {
     drop(wal);
     let (recovered, base) = open_newest(&disk, LogPosition::ZERO).unwrap();
     assert_eq!((recovered.entries, base.index), (Vec::new(), Index(10)), "nothing old is left behind the mark");
-    // The own mark of the same place, made later, voids nothing.
+    // A later local snapshot record discards nothing.
     let (mut wal, _) = ready(Wal::open(disk.clone(), options(4096), base)).unwrap();
     let own = Entry { term: Term(2), ..entry(11, "new") };
     wal.append(&write(vec![own.clone(), Entry { term: Term(2), ..entry(12, "new") }], Some(state(2, 12))));
@@ -47,7 +47,7 @@ fn after_a_store_that_a_leader_sent_the_log_goes_on_behind_it() {
     assert_eq!((recovered.entries.len(), base), (1, own.mark()));
 }
 
-/// The present store goes on while the other one waits to be installed, and its marks come late.
+/// The current store keeps taking snapshots while the leader's waits to be installed, so its records arrive late.
 #[test]
 fn a_mark_of_the_store_before_does_not_hide_that_of_one_that_a_leader_sent() {
     let later = Entry { term: Term(2), ..entry(11, "new") };

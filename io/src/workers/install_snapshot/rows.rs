@@ -1,4 +1,4 @@
-//! A leader's rows go into an empty store while they arrive.
+//! Loads a leader's row stream into an empty store as it arrives.
 
 use std::time::Duration;
 
@@ -16,16 +16,18 @@ use crate::store::leases::LeaseSettings;
 use crate::store::row_stream::{BadRows, Frame, RowDecoder};
 use crate::turn;
 
-/// A transaction takes the bytes that so fast a disk writes in the time of the fastest one so far. So it is short where syncs are, and others on that disk hardly wait; where syncs are slow, it
-/// is long enough to be worth one.
+/// Assumed disk throughput. A transaction holds as many bytes as such a disk writes during the fastest transaction so
+/// far. Where fsync is fast, transactions stay small and barely delay other users of the disk. Where it is slow, they
+/// grow large enough to amortize it.
 const BYTES_PER_SECOND: f64 = 512e6;
-/// The most that it takes, but for its last frame.
+/// Maximum transaction size. The last frame may exceed it.
 const TRANSACTION_BYTES_MAX: usize = 8 << 20;
 
-/// Fills `store` from `parts`, as long as the `driver` is there. It must then stand where the leader said, with the members it said. Answers it loaded.
+/// Fills `store` from the stream and returns it loaded. Gives up if `driver` is closed. The store's log position and
+/// membership must match `snapshot`.
 ///
 /// # Errors
-/// The rows are cut off, damaged or about something else; or the machine failed.
+/// The stream is truncated, corrupt or does not match `snapshot`, or a fatal local error occurred.
 pub(super) async fn receive<B: Backend>(
     (parts, driver): (&mut mpsc::Receiver<Bytes>, &mpsc::Sender<SnapshotEvent>),
     store: &B,
@@ -61,7 +63,7 @@ pub(super) async fn receive<B: Backend>(
     loaded.differs_from(snapshot).map_or(Ok(loaded), |cause| Err(refused(cause)))
 }
 
-/// What a row takes of memory while it waits.
+/// Memory used by a buffered row.
 fn row_bytes(row: &RawRow) -> usize {
     size_of::<RawRow>() + row.key.len() + row.value.as_ref().map_or(0, Bytes::len)
 }
@@ -70,7 +72,7 @@ fn transaction_bytes(fastest: Duration) -> usize {
     ((fastest.as_secs_f64() * BYTES_PER_SECOND) as usize).min(TRANSACTION_BYTES_MAX)
 }
 
-/// One transaction, and how long it took.
+/// Writes `rows` in one transaction and returns its duration.
 async fn load<B: Backend>(store: &B, rows: &[RawRow]) -> Result<Duration, Fault> {
     turn::yield_processor();
     let began = Instant::now();
@@ -95,7 +97,8 @@ mod tests {
     use crate::store::online_copy::Chunk;
     use crate::store::row_stream::RowEncoder;
 
-    /// Why an empty store, or with `is_whole` false nothing yet, is not taken for `snapshot`.
+    /// Receives an empty store as `snapshot` and returns the error, if any. If `is_whole` is false, nothing is sent and
+    /// the driver stops.
     async fn refusal(snapshot: Snapshot, is_whole: bool) -> Option<String> {
         let ((sender, mut parts), (driver, is_there)) = (mpsc::channel(1), mpsc::channel(1));
         let mut encoder = RowEncoder::new(MemoryBackend::default().freeze().unwrap());

@@ -1,4 +1,4 @@
-//! Bodies that count the messages in them as they pass.
+//! HTTP body wrappers that count the gRPC messages passing through them.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -9,20 +9,20 @@ use http_body::{Frame, SizeHint};
 
 use super::{BidiStream, Call, METHODS, OK, Rpcs, code, count};
 
-/// One byte that says whether a message is compressed, and four for its length.
+/// The gRPC message prefix: a one-byte compression flag and a four-byte length.
 const HEAD_BYTES: usize = 5;
 
-/// The place in a stream of messages.
+/// Tracks message boundaries in a gRPC byte stream.
 #[derive(Debug, Default)]
 pub(super) struct Messages {
     head: [u8; HEAD_BYTES],
     held: usize,
-    /// What is still to come of the message under way.
+    /// Bytes left in the current message.
     left: usize,
 }
 
 impl Messages {
-    /// Takes in the next bytes, and tells the length of each message that begins in them.
+    /// Consumes the next bytes, and calls `each` with the length of every message that starts in them.
     pub(super) fn take(&mut self, mut bytes: &[u8], mut each: impl FnMut(u64)) {
         while !bytes.is_empty() {
             let passed = self.left.min(bytes.len());
@@ -43,7 +43,6 @@ impl Messages {
     }
 }
 
-/// What a client sends.
 pub(super) struct CountedRequest {
     body: Body,
     messages: Messages,
@@ -90,14 +89,13 @@ impl HttpBody for CountedRequest {
 
 impl Drop for CountedRequest {
     fn drop(&mut self) {
-        // etcd counts the look that finds the end of such a stream.
+        // etcd also counts the receive call that finds the end of a bidirectional stream.
         if METHODS[self.method].1 == BidiStream {
             count(&self.rpcs.methods[self.method].received, 1);
         }
     }
 }
 
-/// What it gets.
 pub(super) struct CountedResponse {
     body: Body,
     messages: Messages,
@@ -128,7 +126,7 @@ impl HttpBody for CountedResponse {
                     this.call.end(code);
                 }
             }
-            // Its own end would have been told by trailers.
+            // A regular end would have come with trailers. Dropping the call counts this one as cancelled.
             Some(Err(_)) => {}
             None => this.call.end(OK),
         }

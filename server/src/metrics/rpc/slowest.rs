@@ -1,4 +1,4 @@
-//! The slowest request of each of the last minutes, for the status page. One that is not the slowest so far takes no lock.
+//! Tracks the slowest request of each recent minute, for the status page. Only a new maximum takes the lock.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -22,7 +22,7 @@ pub(crate) struct SlowRequest {
 #[derive(Debug)]
 pub(crate) struct Slowest {
     began: Instant,
-    /// The minute in the upper half, its longest time in microseconds in the lower.
+    /// The current maximum: the minute in the upper 32 bits, and its longest duration in microseconds in the lower 32.
     to_beat: AtomicU64,
     by_minute: Mutex<BTreeMap<u64, SlowRequest>>,
 }
@@ -44,7 +44,7 @@ impl Slowest {
         }
     }
 
-    /// The newest first.
+    /// Newest first.
     pub(crate) fn recent(&self) -> Vec<SlowRequest> {
         let first = (self.minute(Instant::now()) + 1).saturating_sub(MINUTES);
         self.by_minute

@@ -1,4 +1,4 @@
-//! Counting of gRPC, over bodies made by hand.
+//! Tests of the gRPC counters with hand-built bodies.
 
 use axum::body::Bytes;
 use axum::http::HeaderValue;
@@ -7,7 +7,7 @@ use http_body_util::{BodyExt as _, StreamBody};
 use super::body::Messages;
 use super::*;
 
-/// Nothing here takes so long.
+/// A slow-request threshold that no test reaches.
 const SLOW: Duration = Duration::from_mins(1);
 
 #[test]
@@ -49,7 +49,7 @@ fn trailers(code: &'static str) -> http_body::Frame<Bytes> {
     )]))
 }
 
-/// Started, received, sent, handled by code; of one method.
+/// One method's counts: started, received, sent, and handled by code.
 fn seen(rpcs: &Rpcs, path: &str) -> (u64, u64, u64, Vec<(&'static str, u64)>) {
     let method = &rpcs.methods[METHODS.binary_search_by(|(known, _)| (*known).cmp(path)).expect("a method")];
     let handled = CODES.iter().copied().zip(method.handled.iter().map(load)).filter(|(_, count)| *count > 0);
@@ -66,7 +66,7 @@ async fn a_request_is_counted_by_how_it_ends() {
         (vec![http_body::Frame::data(Bytes::from_static(b"\0\0\0\0\x04abcd")), trailers("0")], 2),
         (vec![trailers("5")], 1),
         (vec![http_body::Frame::data(Bytes::from_static(b"\0\0\0\0\x01a")), trailers("0")], 0),
-        // Its client goes away in the middle of the answer, when the handler is done.
+        // The client disconnects in the middle of the response, after the handler has finished.
         (vec![http_body::Frame::data(Bytes::from_static(b"\0\0\0\0\x09a")), trailers("0")], 1),
     ] {
         let mut request = request(PUT);

@@ -1,4 +1,4 @@
-//! Whole stores between members, as a file and as rows.
+//! Snapshot transfers between members, as a database file and as rows.
 
 use std::path::Path;
 
@@ -57,7 +57,7 @@ async fn a_store_arrives_whole_and_its_sender_is_told_what_became_of_it() {
             }
         }
     }
-    // To nobody, and to one who is not there.
+    // Sending to an unknown member is reported as a failure.
     a.network.send_snapshot(MemberId(9), snapshot(9), copy(1).await);
     loop {
         if let Incoming::SnapshotSent { to, is_received } = a.next().await {
@@ -105,7 +105,7 @@ async fn rows_are_for_those_who_say_that_they_take_them() {
     b.knows(&[&a]);
     a.is_heard_by(&b).await;
     assert_eq!(a.network.snapshot_format(b.id), Format::Rows);
-    // An etcd in its place.
+    // The peer is replaced by etcd, which sends no format header.
     answer_to(&a, &request("POST /raft", &format!("{INTRODUCTION}X-PeerURLs: http://127.0.0.1:1\r\n"), b"")).await;
     assert_eq!(a.network.snapshot_format(b.id), Format::Bbolt);
 }

@@ -25,7 +25,7 @@ pub enum Usage {
     Server,
 }
 
-/// Why a chain is refused. Certificates are named by their common names.
+/// Why a chain is rejected. Certificates are identified by their common names.
 #[derive(Debug, Eq, PartialEq, thiserror::Error)]
 pub enum ChainError {
     #[error(transparent)]
@@ -42,7 +42,7 @@ pub enum ChainError {
     KeyUsage(String),
     #[error("the chain exceeds the path length constraint of {0:?}")]
     PathLength(String),
-    /// With the bound of the validity period, in Unix time.
+    /// Holds the end of the validity period, in Unix time.
     #[error("a certificate has expired")]
     Expired(i64),
     #[error("a certificate is not valid yet")]
@@ -111,7 +111,7 @@ impl Search<'_> {
                 .and_then(|()| if is_root { check_chain(&extended, self.usage) } else { self.extend(&extended) });
             match verdict {
                 Ok(()) => return Ok(()),
-                // The first specific error is that of the likeliest issuer.
+                // Keep the first specific error, which comes from the likeliest issuer.
                 Err(specific) if error == ChainError::UnknownAuthority => error = specific,
                 Err(_) => {}
             }
@@ -138,9 +138,9 @@ fn is_same_entity(a: &Certificate, b: &Certificate) -> bool {
     a.subject.der == b.subject.der && a.key_info == b.key_info && a.extensions.names.der == b.extensions.names.der
 }
 
-/// Checks that `issuer` has signed, and may sign, the last certificate of `chain`.
+/// Checks that `issuer` signed, and is allowed to sign, the last certificate of `chain`.
 fn check_issuer(issuer: &Certificate, is_root: bool, chain: &[&Certificate], now: i64) -> Result<(), ChainError> {
-    // Before version 3 a certificate cannot say whether it is a CA; it counts as one only if it is trusted.
+    // Before version 3, a certificate has no CA flag; it counts as a CA only if it is trusted.
     if !issuer.extensions.is_ca.unwrap_or(is_root && !issuer.is_v3) {
         return Err(ChainError::NotCa(name(issuer)));
     }
@@ -193,7 +193,7 @@ fn check_chain(chain: &[&Certificate], usage: Usage) -> Result<(), ChainError> {
     if policies::are_valid(&path) { Ok(()) } else { Err(ChainError::Policies) }
 }
 
-/// The common name, shortened for the log.
+/// The common name, truncated for logging.
 fn name(certificate: &Certificate) -> String {
     certificate.subject.common_name.chars().take(64).collect()
 }

@@ -27,7 +27,7 @@ struct Subtrees {
 #[derive(Debug, Default)]
 struct Domains {
     domains: BTreeSet<String>,
-    /// Each domain from its first dot on.
+    /// The suffix of each domain, starting at its first dot.
     parents: BTreeSet<String>,
 }
 
@@ -46,7 +46,7 @@ impl NameConstraints {
         !self.permitted.has_other_forms && !self.excluded.has_other_forms
     }
 
-    /// A name that the constraints do not allow, or that is too malformed to check.
+    /// Returns a name that violates the constraints, or is too malformed to check.
     pub(super) fn violation(&self, names: &AltNames) -> Option<String> {
         let (permitted, excluded) = (&self.permitted, &self.excluded);
         let allows_domain = |permitted: &Domains, excluded: &Domains, name: &str| {
@@ -132,7 +132,8 @@ impl Domains {
         self.domains.is_empty()
     }
 
-    /// `example.com` contains itself and its subdomains, `.example.com` only the latter, and the empty domain all names.
+    /// `example.com` contains itself and its subdomains, `.example.com` only the latter, and the empty domain all
+    /// names.
     fn contains(&self, name: &str) -> bool {
         let suffixes = name.match_indices('.').flat_map(|(dot, _)| [&name[dot..], &name[dot + 1..]]);
         ["", name].into_iter().chain(suffixes).any(|suffix| self.domains.contains(suffix))

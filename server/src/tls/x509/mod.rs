@@ -1,11 +1,15 @@
-//! X.509 verification with the verdicts of Go's `crypto/x509`, which decides whom etcd accepts.
+//! X.509 verification that matches Go's `crypto/x509`, which determines the certificates that etcd accepts.
 //!
 //! webpki implements the stricter profile of the public web and does not check trust anchors; OpenSSL and its forks
-//! differ from Go in other ways. So the rules are here, and libraries do the cryptography. `conformance certificates`
-//! compares the verdicts with etcd's.
+//! differ from Go in other ways. So the rules are implemented here, and libraries do the cryptography. `conformance
+//! certificates` compares the results with etcd's.
 //!
-//! Reading order: [`certificate`] and `extensions` (parsing, on `reader`), [`chain`] (path building), `signature`,
-//! `names` (host names), `constraints` (name constraints), `policies`.
+//! - [`certificate`], `extensions`: parsing, built on `reader`
+//! - [`chain`]: path building
+//! - `signature`: signature verification
+//! - `names`: host names
+//! - `constraints`: name constraints
+//! - `policies`: certificate policies
 
 pub mod certificate;
 pub mod chain;

@@ -17,8 +17,8 @@ pub(super) struct Policies {
     pub(super) inhibit_any: Option<usize>,
 }
 
-/// Whether a path satisfies its policy constraints. `path` runs from below the root to the leaf, and says of each
-/// certificate whether it is self-issued.
+/// Whether a path satisfies its policy constraints. `path` runs from below the root to the leaf; each flag says whether
+/// that certificate is self-issued.
 pub(super) fn are_valid(path: &[(&Policies, bool)]) -> bool {
     let Some(((leaf, _), intermediates)) = path.split_last() else { return true };
     let [mut explicit, mut mapping, mut any] = [path.len() + 1; 3];

@@ -23,7 +23,7 @@ pub(super) const fn constructed(number: u8) -> u8 {
     0xA0 | number
 }
 
-/// The unread input. Like Go, callers mostly ignore what follows the last field that they know.
+/// The unread input. Like Go, most callers ignore any data after the last field they know.
 #[derive(Clone, Copy)]
 pub(super) struct Reader<'a>(pub(super) &'a [u8]);
 

@@ -50,10 +50,10 @@ pub(in crate::tls) enum PublicKey {
         modulus: Vec<u8>,
         exponent: i64,
     },
-    /// With an uncompressed point.
+    /// Holds an uncompressed point.
     Ecdsa(Curve, Vec<u8>),
     Ed25519(Vec<u8>),
-    /// Verifies nothing.
+    /// Every verification with this key fails.
     Unsupported,
 }
 
@@ -79,7 +79,7 @@ pub(super) struct Signature {
 }
 
 impl Signature {
-    /// An unsupported algorithm is no error yet: nothing checks the signature on a trusted certificate.
+    /// An unsupported algorithm is not an error here, because the signature on a trusted certificate is never checked.
     pub(super) fn parse(identifier: &[u8], message: &[u8], value: Vec<u8>) -> Option<Self> {
         let (oid, parameters) = Reader(identifier).algorithm()?;
         let algorithm = match (oid.strip_prefix(PKCS1), oid.strip_prefix(X962)) {
@@ -132,7 +132,8 @@ impl Hash {
     }
 }
 
-/// Evaluates `$body` with `$padding` bound to the `rsa` crate's padding for an algorithm, each of which is its own type.
+/// Evaluates `$body` with `$padding` bound to the `rsa` crate's padding for an algorithm, each of which is its own
+/// type.
 macro_rules! with_rsa_padding {
     ($algorithm:expr, |$padding:ident, $hash:ident| $body:expr) => {
         match $algorithm {

@@ -1,6 +1,8 @@
-//! Whether a member's certificate is one for the address from which it comes, as etcd asks: it names that address, or a host that is found there.
+//! Checks, as etcd does, that a peer's certificate matches its source address: it must name that address, or a host
+//! that resolves to it.
 //!
-//! So a key that was stolen from one machine is of no use on another one. A certificate that names no host and no address may come from anywhere.
+//! This makes a key stolen from one machine useless on another. A certificate without DNS names or IP addresses is
+//! accepted from any address.
 
 use std::io;
 use std::net::IpAddr;
@@ -12,10 +14,10 @@ use tokio::time::Instant;
 
 use crate::transport::resolver::Names;
 
-/// For all names together; the handshake ends soon after.
+/// Timeout for all lookups together, just below the handshake timeout.
 const PATIENCE: Duration = Duration::from_secs(9);
 
-/// A certificate for other machines.
+/// A certificate that does not match the peer's address.
 #[derive(Debug, thiserror::Error)]
 #[error("the certificate is for {names}, and none of these is found at {from}")]
 pub(super) struct Elsewhere {
@@ -23,9 +25,9 @@ pub(super) struct Elsewhere {
     from: IpAddr,
 }
 
-/// Looks whether a certificate may come from this address.
+/// Checks that a certificate may be used from this address.
 pub(super) async fn check(shown: &CertificateDer<'_>, from: IpAddr, names: &Names) -> io::Result<()> {
-    // One that came over a socket for both families is still IPv4's.
+    // A dual-stack socket reports IPv4 peers as IPv4-mapped IPv6 addresses.
     let from = from.to_canonical();
     let certificate = Certificate::parse(shown).map_err(io::Error::other)?;
     let hosts = certificate.dns_names();

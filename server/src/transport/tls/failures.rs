@@ -1,4 +1,4 @@
-//! Handshakes that came to nothing: counted by cause, and told in the log without flooding it.
+//! Counts failed TLS handshakes by cause, and logs them with rate limiting.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -12,10 +12,10 @@ use rustls::{CertificateError, Error};
 
 use super::address::Elsewhere;
 
-/// Addresses with a cause that the log tells in a while.
+/// The most distinct pairs of address and cause that are logged per rate-limit interval.
 const TOLD_MAX: usize = 256;
 
-/// Why a handshake came to nothing, as the metric has it.
+/// The causes of a failed handshake, as metric label values.
 const CAUSES: [&str; 12] = [
     "disconnected",
     "timeout",
@@ -31,10 +31,10 @@ const CAUSES: [&str; 12] = [
     "no TLS",
 ];
 
-/// The failures of one port.
+/// The handshake failures of one port.
 #[derive(Debug)]
 pub(crate) struct Failures {
-    /// Whose port it is: `client` or `peer`.
+    /// The port's role: `client`, `peer` or `metrics`.
     pub(crate) port: &'static str,
     counts: [AtomicU64; CAUSES.len()],
     told: Mutex<Repeats<(IpAddr, &'static str)>>,
@@ -45,18 +45,18 @@ impl Failures {
         Self { port, counts: Default::default(), told: Mutex::new(Repeats::new(TOLD_MAX)) }
     }
 
-    /// How many there were of each cause.
+    /// The number of failures for each cause.
     pub(crate) fn counts(&self) -> impl Iterator<Item = (&'static str, u64)> {
         CAUSES.into_iter().zip(&self.counts).map(|(cause, count)| (cause, count.load(Ordering::Relaxed)))
     }
 
-    /// One more.
+    /// Counts and logs a failure.
     pub(super) fn add(&self, from: SocketAddr, error: &io::Error) {
         let cause = cause(error);
         if let Some(place) = CAUSES.iter().position(|known| *known == cause) {
             add(&self.counts[place], 1);
         }
-        // Probes connect and go away.
+        // TCP health probes connect and disconnect, so this is not a warning.
         if cause == "disconnected" {
             tracing::debug!(port = self.port, %from, %error, "rejected connection");
         } else if self.may_tell(from.ip(), cause) {

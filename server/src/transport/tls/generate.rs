@@ -1,6 +1,6 @@
-//! The certificate that a member makes for itself, where etcd keeps its own: `--auto-tls` and `--peer-auto-tls`.
+//! Generates the self-signed certificate for `--auto-tls` and `--peer-auto-tls`, at the same path as etcd.
 //!
-//! It keeps listeners from reading along, and proves nothing. One that etcd has made is used as well.
+//! It protects against eavesdropping, but authenticates nothing. A certificate that etcd generated is reused.
 
 use std::fs;
 use std::io::Write as _;
@@ -12,12 +12,12 @@ use detcd_server::config::tls::KeyFiles;
 use detcd_server::tls::files::{self, Unusable};
 use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose};
 
-/// Certificate and key in a directory, by etcd's names.
+/// The certificate and key paths in a directory, with etcd's file names.
 pub(super) fn files_in(directory: &Path) -> KeyFiles {
     KeyFiles { certificate: directory.join("cert.pem"), key: directory.join("key.pem") }
 }
 
-/// Makes a certificate, unless there is one that can be used.
+/// Generates a certificate, unless a usable one exists.
 pub(super) fn keep_certificate(directory: &Path, hosts: &[String], years: u32) -> Result<(), Unusable> {
     let paths = files_in(directory);
     if paths.certificate.exists() && paths.key.exists() {
@@ -41,7 +41,7 @@ pub(super) fn keep_certificate(directory: &Path, hosts: &[String], years: u32) -
     written.map_err(|error| Unusable::system(directory, &error))?;
     for (path, text, mode) in [(&paths.key, key.serialize_pem(), 0o600), (&paths.certificate, certificate.pem(), 0o644)]
     {
-        // A file that is there keeps its mode, which may be too open.
+        // An existing file would keep its mode, which may be too permissive.
         let _ = fs::remove_file(path);
         let file = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(path);
         let written = file.and_then(|mut file| file.write_all(text.as_bytes()));

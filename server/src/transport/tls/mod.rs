@@ -1,8 +1,17 @@
-//! TLS of a port: who connects is shown a certificate, and shows one where that is asked for; and the same where this member connects to others.
+//! TLS for one port, for both accepted and outgoing connections, with optional client certificates.
 //!
-//! Invariants: every handshake is judged by what the files say at that moment; none of them takes longer than [`HANDSHAKE_PATIENCE`]; and none is resumed, so that nobody comes in by a certificate that was revoked since.
+//! Invariants:
 //!
-//! Reading order: this file, [`reload`] (files that change), the library's `tls` (what is in them, and whose certificates are taken), [`address`] (from where), [`failures`] (for those who watch), [`generate`].
+//! - Every handshake uses the current contents of the certificate files.
+//! - No handshake takes longer than [`HANDSHAKE_PATIENCE`].
+//! - Sessions are never resumed, so a certificate that was revoked in the meantime is not accepted.
+//!
+//! The library's `tls` module parses the files and verifies certificates. Submodules:
+//!
+//! - [`reload`]: reloading changed files
+//! - [`address`]: checking a peer's source address
+//! - [`failures`]: metrics and logs for failed handshakes
+//! - [`generate`]: auto-generated certificates
 
 mod address;
 mod failures;
@@ -39,18 +48,17 @@ pub(crate) use self::failures::Failures;
 use self::reload::FromFiles;
 use super::resolver::Names;
 
-/// For a handshake, as in etcd.
+/// Same as etcd's.
 const HANDSHAKE_PATIENCE: Duration = Duration::from_secs(10);
 
-/// TLS of one port.
+/// The TLS state of one port.
 pub(crate) struct PortTls {
     asked: asked::PortTls,
     protocol: Protocol,
-    /// What those who connect get; `None` where there is no certificate.
+    /// The config for accepted connections; `None` without a certificate.
     accepting: Option<FromFiles<Side<ServerConfigs>>>,
-    /// What this member uses where it connects; made when it is needed.
+    /// The config for outgoing connections, built on first use.
     calling: OnceLock<FromFiles<Side<ClientConfig>>>,
-    /// Handshakes that came to nothing.
     pub(crate) failures: Failures,
     names: Names,
 }
@@ -60,7 +68,7 @@ pub(crate) struct PortTls {
 #[error("{0}")]
 pub(crate) struct HandshakeFailed(String);
 
-/// One side of handshakes, and when its certificates end.
+/// A server or client config, with the expiry times of its certificates.
 struct Side<T> {
     config: Arc<T>,
     ends: Vec<CertificateEnd>,
@@ -88,7 +96,7 @@ impl fmt::Debug for PortTls {
 }
 
 impl PortTls {
-    /// TLS of the port called `port`. `alpn` are the protocols that are spoken on it.
+    /// Sets up TLS for the port named `port`, which offers the `alpn` protocols.
     pub(crate) fn new(
         port: &'static str,
         asked: &asked::PortTls,
@@ -117,7 +125,7 @@ impl PortTls {
         Ok(Arc::new(tls))
     }
 
-    /// Makes ready for calls, if anything was said of them: what is wrong with the files is to be found at the start.
+    /// Loads the client config if any of its files are configured, so that file errors are detected at startup.
     pub(crate) fn check_calls(&self) -> Result<(), Unusable> {
         let asked = &self.asked;
         if key_files(asked).is_some() || asked.call_certificate.is_some() || asked.trusted.is_some() {
@@ -126,7 +134,7 @@ impl PortTls {
         Ok(())
     }
 
-    /// Whether there is a certificate for those who connect.
+    /// Whether the port has a server certificate.
     pub(crate) const fn accepts(&self) -> bool {
         self.accepting.is_some()
     }
@@ -142,7 +150,7 @@ impl PortTls {
         Ok(self.calling.get_or_init(|| made))
     }
 
-    /// The handshake with somebody who has connected. Whoever does not come through is counted and told.
+    /// Performs the server-side handshake. A failure is counted and logged, and returns `None`.
     pub(crate) async fn accept<S>(&self, socket: S, from: SocketAddr) -> Option<TlsStream<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -169,7 +177,7 @@ impl PortTls {
         }
     }
 
-    /// The handshake with a member to which this one has connected.
+    /// Performs the client-side handshake with another member.
     pub(crate) async fn call<S>(&self, socket: S, host: &str) -> io::Result<TlsStream<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -181,7 +189,8 @@ impl PortTls {
         shaken.map(TlsStream::from).map_err(|error| io::Error::new(error.kind(), HandshakeFailed(describe(&error))))
     }
 
-    /// When the certificates in use end, and whether files are there that cannot be used.
+    /// Returns the expiry times of the certificates in use, and whether a reload has failed so that older ones are
+    /// still in use.
     pub(crate) async fn state(&self) -> (Vec<CertificateEnd>, bool) {
         let (mut ends, mut is_outdated) = (Vec::new(), false);
         if let Some(accepting) = &self.accepting {
@@ -200,13 +209,13 @@ impl PortTls {
     }
 }
 
-/// The common name in the certificate of who is at the other end, if one was verified.
+/// The common name in the peer's certificate, if one was verified.
 pub(crate) fn common_name<S>(stream: &TlsStream<S>) -> Option<String> {
     let [shown, ..] = stream.get_ref().1.peer_certificates()? else { return None };
     Some(x509::certificate::Certificate::parse(shown).ok()?.subject.common_name)
 }
 
-/// The files of a port's own certificate.
+/// The certificate and key files of a port.
 fn key_files(asked: &asked::PortTls) -> Option<KeyFiles> {
     match &asked.certificate {
         Certificate::None => None,
@@ -215,7 +224,7 @@ fn key_files(asked: &asked::PortTls) -> Option<KeyFiles> {
     }
 }
 
-/// All files on which one side depends.
+/// All files that a server or client config depends on.
 fn paths(asked: &asked::PortTls, shown: Option<&KeyFiles>) -> Vec<PathBuf> {
     let shown = shown.into_iter().flat_map(|files| [files.certificate.clone(), files.key.clone()]);
     shown.chain(asked.trusted.clone()).chain(asked.revoked.clone()).collect()

@@ -1,7 +1,9 @@
-//! What is made of files, and made again when one of them changes, without a restart.
+//! A value that is loaded from files and reloaded, without a restart, when one of them changes.
 //!
-//! Whoever needs it asks a thread whether the files are still the same: a question of microseconds beside a handshake. A file system that does not answer holds nobody up for longer than [`PATIENCE`],
-//! and nobody at all who comes later: what was made before is used. A replacement that cannot be used changes nothing either. In both cases the log says so.
+//! On each use, a background thread checks whether the files have changed. That takes microseconds, which is negligible
+//! next to a handshake. If the file system hangs, the first callers wait for up to [`PATIENCE`], later ones do not
+//! wait, and all get the previous value. The previous value also stays in use if the new files are invalid. Both cases
+//! are logged.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -14,35 +16,35 @@ use detcd_server::tls::files::Unusable;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
-/// How long a look at the files may take before the earlier ones are used.
+/// How long a check of the files may take before the previous value is used.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// What tells a file from the one that was there before: device, inode, size, and times of its last changes.
+/// Identifies a version of a file: device, inode, size, mtime and ctime.
 type Stamp = Option<(u64, u64, u64, [i64; 4])>;
 
 type Make<T> = Box<dyn Fn() -> Result<T, Unusable> + Send>;
 
-/// What was made of some files.
+/// A value that is reloaded when its files change.
 pub(super) struct FromFiles<T> {
     port: &'static str,
-    /// Asks for a look. There is room for one question: its look is still to come, and does for all who ask meanwhile.
+    /// Requests a check. The capacity is one: a queued check has not started yet, so it also serves all callers that
+    /// arrive in the meantime.
     questions: mpsc::Sender<()>,
-    /// How many looks were begun.
     begun: Arc<AtomicU64>,
-    /// The last look that somebody has given up.
+    /// The number of the latest check that a caller timed out waiting for.
     given_up: AtomicU64,
     seen: watch::Receiver<Seen<T>>,
 }
 
-/// What the last look came to.
+/// The result of the latest check.
 struct Seen<T> {
-    /// Its number.
+    /// The sequence number of the check.
     look: u64,
     made: Arc<T>,
     is_outdated: bool,
 }
 
-/// Looks at the files, on a thread of its own, as long as somebody may ask.
+/// Checks the files on its own thread, until the `FromFiles` is dropped.
 struct Looker<T> {
     port: &'static str,
     paths: Vec<PathBuf>,
@@ -54,7 +56,7 @@ struct Looker<T> {
 }
 
 impl<T: Send + Sync + 'static> FromFiles<T> {
-    /// Makes it for the first time.
+    /// Performs the initial load and starts the checker thread.
     pub(super) fn new(
         port: &'static str,
         paths: Vec<PathBuf>,
@@ -74,13 +76,13 @@ impl<T: Send + Sync + 'static> FromFiles<T> {
             begun: Arc::clone(&begun),
             seen: told,
         };
-        // It is not waited for at the end: it may hang with its file system.
+        // Never joined, because it may be blocked on a hung file system.
         let thread = std::thread::Builder::new().name("detcd-files".to_owned()).spawn(|| looker.run());
         thread.map_err(|error| Unusable::new(&first, error.to_string(), "let the process have more threads"))?;
         Ok(Self { port, questions, begun, given_up: AtomicU64::new(0), seen })
     }
 
-    /// What the files come to now, and whether the present ones cannot be used.
+    /// Returns the current value, and whether it is outdated because the files are invalid or the check hangs.
     pub(super) async fn current(&self) -> (Arc<T>, bool) {
         let mut seen = self.seen.clone();
         let wanted = self.begun.load(Ordering::SeqCst) + 1;

@@ -1,4 +1,4 @@
-//! Handshakes between two members of which each has its own files, and files as people save them.
+//! Tests handshakes between two members with separate files, and the loading of real-world file formats.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -26,7 +26,7 @@ use super::*;
 use crate::transport::connection_limit::Listener;
 use crate::transport::connections::{self, Answering, Rules, Speaks};
 
-/// A certificate that marks itself as an authority, on P-521, as etcd makes them for `--peer-auto-tls`; it lasts until 2126.
+/// A self-signed P-521 CA certificate, like those that etcd generates for `--peer-auto-tls`. Valid until 2126.
 const P521_CERTIFICATE: &str = "\
 -----BEGIN CERTIFICATE-----
 MIICDjCCAW+gAwIBAgIUbAGP9H5IqLly/i/lKpAsgRZt6ZAwCgYIKoZIzj0EAwQw
@@ -52,7 +52,7 @@ sxe36Ak6aWfThXeGZADFrTuu9MqoHfOt8iXz0TpQnu9sTpVEjAAF24aQQZxWPLim
 WE8kBEIo94sOHiFLjWaCmqNOKxZFgcOPNofdEaVVpg==
 -----END EC PRIVATE KEY-----
 ";
-/// ring makes no keys of this kind.
+/// ring cannot generate RSA keys.
 const RSA_KEY: &str = "\
 -----BEGIN PRIVATE KEY-----
 MIIEvgIBADANBgkqhkiG9w0BAQEFAASCBKgwggSkAgEAAoIBAQCbT+qUTV37pwTO
@@ -103,7 +103,7 @@ fn authority(name: &str) -> Authority {
     CertifiedIssuer::self_signed(authority_params(name), KeyPair::generate().unwrap()).unwrap()
 }
 
-/// Files in a directory of their own.
+/// Files in a temporary directory.
 struct Files(TempDir);
 
 impl Files {
@@ -117,7 +117,7 @@ impl Files {
         path
     }
 
-    /// A certificate for `localhost` by this authority, with its key.
+    /// Issues a certificate and key for `localhost`.
     fn signed(&self, name: &str, by: &Issuer<'_, KeyPair>) -> KeyFiles {
         self.signed_for(named(name, &["localhost"]), by)
     }
@@ -132,7 +132,7 @@ impl Files {
         }
     }
 
-    /// A port that shows such a certificate, and trusts the authority.
+    /// Port settings that present a certificate from this CA, and trust it.
     fn port(&self, name: &str, by: &Authority) -> asked::PortTls {
         asked::PortTls {
             certificate: Certificate::Files(self.signed(name, by)),
@@ -147,7 +147,7 @@ fn port(asked: &asked::PortTls, protocol: &Protocol) -> Arc<PortTls> {
     PortTls::new("tests", asked, protocol, &[b"h2"]).unwrap()
 }
 
-/// Who came in, or why not.
+/// Performs a handshake. Returns the client's common name, or the cause of the failure.
 async fn shake_as(server: &PortTls, client: &PortTls) -> Result<Option<String>, String> {
     let (near, far) = tokio::io::duplex(1 << 16);
     let from: SocketAddr = "127.0.0.1:7".parse().unwrap();
@@ -165,7 +165,7 @@ async fn shake_as(server: &PortTls, client: &PortTls) -> Result<Option<String>, 
         (None, called) => {
             let mut counts = server.failures.counts().zip(before);
             let cause = counts.find(|((_, now), before)| now > before).expect("it is counted").0.0;
-            // In TLS 1.3 the client is through before the server has looked at its certificate.
+            // In TLS 1.3 the client finishes its handshake before the server has verified the client certificate.
             Err(called.map_or_else(|error| format!("{cause}; client: {error}"), |_| cause.to_owned()))
         }
         (Some(_), Err(error)) => panic!("only one side is through: {error}"),
@@ -389,7 +389,7 @@ async fn a_file_system_that_hangs_holds_nobody_up() {
     let Certificate::Files(own) = &asked.certificate else { unreachable!("it has files") };
     let server = port(&asked, &Protocol::default());
     fs::remove_file(&own.certificate).unwrap();
-    // Whoever reads it waits for somebody who writes.
+    // Reading a FIFO blocks until there is a writer.
     nix::unistd::mkfifo(&own.certificate, nix::sys::stat::Mode::S_IRWXU).unwrap();
     for _ in 0..3 {
         shake_as(&server, &port(&client, &Protocol::default())).await.unwrap();
@@ -418,7 +418,7 @@ async fn a_member_must_come_from_where_its_certificate_says() {
         (&["localhost"], true),
         (&["127.0.0.2", "localhost"], true),
         (&["*.others.example"], false),
-        // The second of its names, which the system's lookup does not tell.
+        // The address's second name, which the system resolver does not return.
         (&["*.peers.example"], true),
         (&["m0.peers.example"], true),
     ];
@@ -475,7 +475,7 @@ async fn who_speaks_no_tls_is_told_apart_from_who_goes_away() {
     assert_eq!(counts, [("disconnected", 1), ("no TLS", 1)]);
 }
 
-/// A file as editors, mail programs and shells leave it.
+/// Variants of a file as editors, mail programs and shells may leave it.
 fn variants(text: &str) -> Vec<(&'static str, Vec<u8>)> {
     let utf16 = |unit: fn(u16) -> [u8; 2]| format!("\u{FEFF}{text}").encode_utf16().flat_map(unit).collect::<Vec<u8>>();
     vec![
@@ -505,7 +505,7 @@ fn base64(bytes: &[u8]) -> String {
     text
 }
 
-/// The same key in the form that its algorithm had before PKCS#8, which only wraps it.
+/// Unwraps a PKCS#8 key into its algorithm's legacy format (PKCS#1 or SEC1).
 fn older(pkcs8: &str, label: &str) -> String {
     let key = rustls::pki_types::PrivatePkcs8KeyDer::from_pem_slice(pkcs8.as_bytes()).unwrap();
     let (_, wrapped) = x509_parser::der_parser::parse_der(key.secret_pkcs8_der()).unwrap();

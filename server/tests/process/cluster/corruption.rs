@@ -1,4 +1,5 @@
-//! Members whose stores were changed while they were stopped, as a disk would that returns other bytes than were written: found, named, kept out, and mended.
+//! Corrupts the store of a stopped member, as a faulty disk would. The corruption must be detected and attributed, and
+//! the member excluded and replaced.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -11,7 +12,7 @@ use super::{Cluster, PATIENCE};
 const RIGHT: &str = "what was written";
 const WRONG: &str = "what was w~itten";
 
-/// Changes a value in the store of a member that does not run.
+/// Corrupts a value in a stopped member's store.
 fn change_store(data_dir: &Path) {
     let path = data_dir.join("member/lmdb/data.mdb");
     let mut bytes = std::fs::read(&path).unwrap();
@@ -29,7 +30,8 @@ fn stop(cluster: &mut Cluster, place: usize) {
     cluster.nodes[place].ended();
 }
 
-/// Writes a little, one key of it to be changed later, and stops a follower.
+/// Writes a few keys, including the one to corrupt, and stops a follower. Returns its index, its ID and that key's
+/// revision.
 async fn written(cluster: &mut Cluster) -> (usize, u64, i64) {
     let by = cluster.leader().await;
     for key in ["a", "b", "c"] {
@@ -81,7 +83,7 @@ async fn a_leader_names_the_member_that_holds_other_data_and_the_cluster_can_be_
     let put = pb::PutRequest { key: "e".into(), ..Default::default() };
     assert_eq!(cluster.nodes[by].kv().put(put).await.unwrap_err().message(), "etcdserver: corrupt cluster");
 
-    // As the manual has it.
+    // The documented repair procedure.
     cluster.remove(by, id).await;
     cluster.nodes[place].ended();
     std::fs::remove_dir_all(cluster.nodes[place].home.data_dir()).unwrap();
@@ -123,7 +125,7 @@ async fn compactions_tell_who_holds_other_data() {
 async fn a_member_that_holds_other_data_does_not_start_and_keeps_no_other_from_it() {
     let mut cluster = Cluster::of_with(3, &["--feature-gates=InitialCorruptCheck=true"]).await;
     let (place, id, _) = written(&mut cluster).await;
-    // All at once, as after a power cut: they compare with each other.
+    // Restart all members at once, as after a power loss, so that they check against each other.
     let others = [(place + 1) % 3, (place + 2) % 3];
     others.iter().for_each(|other| stop(&mut cluster, *other));
     (0..3).for_each(|node| cluster.nodes[node].spawn());
@@ -139,7 +141,7 @@ async fn a_member_that_holds_other_data_does_not_start_and_keeps_no_other_from_i
     assert!(last.contains(&format!("{id:x} found data inconsistency with peers")), "{last}");
     assert!(last.contains("remove it from the cluster, and add it anew"), "{last}");
 
-    // While one that is wrong runs, those that are right come back.
+    // Healthy members can still restart while a corrupt one is running.
     let flag = "--feature-gates=InitialCorruptCheck=false";
     cluster.nodes[place].home.add(&[flag]);
     cluster.nodes[place].start().await;

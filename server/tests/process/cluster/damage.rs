@@ -1,4 +1,4 @@
-//! A member whose disk fails it while it is down or full: a log whose end is torn or that has a wrong byte, and no room. The others go on.
+//! Disk faults on one member: a torn WAL tail, a corrupt WAL byte and a full disk. The other members keep serving.
 
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use detcd_proto::etcdserverpb as pb;
 use super::load::Load;
 use super::{Cluster, PATIENCE};
 
-/// The newest file of a member's log, and how many bytes of it are used.
+/// The newest WAL segment and the number of bytes used in it.
 fn log_end(data_dir: &Path) -> (PathBuf, u64) {
     let names = std::fs::read_dir(data_dir.join("member/wal")).unwrap().map(|entry| entry.unwrap().path());
     let newest = names.filter(|path| path.extension().is_some_and(|suffix| suffix == "wal")).max().unwrap();
@@ -18,7 +18,7 @@ fn log_end(data_dir: &Path) -> (PathBuf, u64) {
     (newest, used)
 }
 
-/// Kills a follower under load, and lets the others go on for a while.
+/// Kills a follower under load, then waits for the others to make progress.
 async fn lose_follower(cluster: &mut Cluster, load: &Load) -> usize {
     load.progress(100).await;
     let lost = cluster.follower().await;
@@ -34,7 +34,7 @@ async fn a_torn_log_is_repaired_and_caught_up_and_a_wrong_byte_is_refused() {
 
     let lost = lose_follower(&mut cluster, &load).await;
     let (torn, used) = log_end(&cluster.nodes[lost].home.data_dir());
-    // The beginning of a record that the member was writing when it was killed: nobody was told that it is there.
+    // A partial record, as if the member was killed while writing it. It was never acknowledged.
     let log = std::fs::File::options().write(true).open(&torn).unwrap();
     let end = used.next_multiple_of(8);
     log.set_len(end).unwrap();
@@ -52,7 +52,7 @@ async fn a_torn_log_is_repaired_and_caught_up_and_a_wrong_byte_is_refused() {
         let url = cluster.nodes[lost].home.peer_url();
         list.members.iter().find(|member| member.peer_ur_ls.contains(&url)).unwrap().id
     };
-    // A byte of a key in the middle: one that a checksum covers.
+    // Corrupt a key byte in the middle of the segment, which a checksum covers.
     let (file, used) = log_end(&cluster.nodes[lost].home.data_dir());
     let bytes = std::fs::read(&file).unwrap();
     let half = usize::try_from(used / 2).unwrap();
@@ -75,18 +75,18 @@ async fn a_torn_log_is_repaired_and_caught_up_and_a_wrong_byte_is_refused() {
     load.check(&cluster).await;
 }
 
-/// A small file system, gone when dropped.
+/// A small tmpfs, unmounted on drop.
 struct Small(PathBuf);
 
 impl Small {
-    /// `None` where this user may not mount.
+    /// Returns `None` if this user cannot mount.
     fn mount(at: &Path) -> Option<Self> {
         std::fs::create_dir_all(at).unwrap();
         let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", "size=324m", "none"]).arg(at).output();
         mounted.is_ok_and(|output| output.status.success()).then(|| Self(at.to_owned()))
     }
 
-    /// Takes all the room there is.
+    /// Uses up all free space. Returns the path of the ballast file.
     fn fill(&self) -> PathBuf {
         use std::io::Write as _;
         let path = self.0.join("ballast");
@@ -130,7 +130,7 @@ async fn a_member_without_room_holds_nobody_up_and_catches_up_once_there_is_some
         cluster.nodes[by].put(&format!("big-{written}"), &"x".repeat(256 << 10)).await;
         written += 1;
     }
-    // Those with room go on, and so does what the full one reads.
+    // The other members keep accepting writes, and the full one keeps serving reads.
     load.progress(50).await;
     assert!(cluster.nodes[full].status().await.is_some(), "{}", cluster.logs());
     std::fs::remove_file(ballast).unwrap();

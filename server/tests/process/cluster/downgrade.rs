@@ -1,4 +1,4 @@
-//! A downgrade that is begun by one member, seen by all, outlives restarts, and is given up.
+//! A downgrade is enabled through one member, seen by all, survives restarts and is cancelled.
 
 use std::time::Instant;
 
@@ -13,7 +13,7 @@ async fn ask(cluster: &Cluster, by: usize, action: DowngradeAction, version: &st
     answered.map(|answer| answer.into_inner().version).map_err(|status| status.message().to_owned())
 }
 
-/// Waits until everybody says the same: the cluster's and the store's version, and whether a downgrade is under way.
+/// Waits until all members report this cluster and storage version, and this downgrade target.
 async fn all_say(cluster: &Cluster, version: &str, target: &str) {
     let began = Instant::now();
     for node in &cluster.nodes {

@@ -1,4 +1,4 @@
-//! A cluster that is lost but for one member, which goes on alone with `--force-new-cluster` and grows again.
+//! Recovery from quorum loss: the last member restarts with `--force-new-cluster`, and the cluster grows again.
 
 use detcd_proto::etcdserverpb as pb;
 
@@ -14,7 +14,7 @@ async fn the_last_member_goes_on_alone_with_all_that_was_acknowledged_and_grows_
     let (left, first) = ((leader + 1) % 3, (leader + 2) % 3);
     let before = cluster.nodes[left].status().await.unwrap().header.unwrap();
     cluster.nodes[first].kill();
-    // From now on nothing is acknowledged that is not in the log of the one that will be left.
+    // From now on, every acknowledged write is in the survivor's log.
     load.progress(100).await;
     for node in [leader, left] {
         cluster.nodes[node].signal(nix::sys::signal::Signal::SIGKILL);
@@ -29,7 +29,7 @@ async fn the_last_member_goes_on_alone_with_all_that_was_acknowledged_and_grows_
     assert_eq!(members(&cluster, left).await.len(), 1);
     load.progress(30).await;
 
-    // What comes back of the lost ones is told that it is none of the cluster any more.
+    // A lost member that returns learns that it has been removed.
     cluster.nodes[first].spawn();
     assert_eq!(cluster.nodes[first].ended().code(), Some(0), "{}", cluster.nodes[first].home.log());
     for lost in [leader, first] {
@@ -38,7 +38,7 @@ async fn the_last_member_goes_on_alone_with_all_that_was_acknowledged_and_grows_
         cluster.nodes[lost].serves().await;
     }
     load.progress(30).await;
-    // The flag is gone, so all three stay.
+    // Without the flag, a restart keeps all three members.
     cluster.nodes[left].kill();
     cluster.nodes[left].home.place("", "existing");
     cluster.nodes[left].start().await;

@@ -1,4 +1,4 @@
-//! From one member to five, as voters and by way of learners, and back: under load.
+//! Grows a cluster from one member to five under load, with voters and promoted learners, then removes members.
 
 use detcd_proto::etcdserverpb as pb;
 
@@ -34,7 +34,7 @@ async fn a_cluster_grows_to_five_under_load_and_a_removed_member_ends_for_good()
     let log = cluster.nodes[removed].home.log();
     assert_eq!(status.code(), Some(0), "{log}");
     assert!(log.contains("the data-dir used by this member must be removed"), "{log}");
-    // It may have heard of its removal from others, before the entry reached it: then it hears of it again.
+    // It may have learned of its removal from peers before the entry reached it. If so, it learns of it again.
     cluster.nodes[removed].spawn();
     let status = cluster.nodes[removed].ended();
     let log = cluster.nodes[removed].home.log();
@@ -43,7 +43,7 @@ async fn a_cluster_grows_to_five_under_load_and_a_removed_member_ends_for_good()
     assert_eq!(log.matches("ready to serve client requests").count(), 1, "{log}");
     load.progress(30).await;
 
-    // The leader, too: another takes over and the load goes on.
+    // Remove the leader too: another member takes over and the load continues.
     let id = cluster.nodes[leader].id().await;
     cluster.remove(leader, id).await;
     assert_eq!(cluster.nodes[leader].ended().code(), Some(0), "{}", cluster.nodes[leader].home.log());

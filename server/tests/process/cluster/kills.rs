@@ -1,4 +1,4 @@
-//! Three members under load, and the leader gone again and again. `KILLS=n` makes it long.
+//! Repeatedly kills or pauses the leader of three members under load. `KILLS=n` sets the number of rounds.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ async fn leaders_killed_and_stopped_under_load_lose_nothing() {
         load.progress(60).await;
         let leader = cluster.leader().await;
         if round % 3 == 1 {
-            // It does not know that it was away: it must not answer from what it believed before.
+            // A paused leader does not know that it was deposed. It must not serve stale reads when it resumes.
             cluster.nodes[leader].signal(Signal::SIGSTOP);
             tokio::time::sleep(Duration::from_secs(3)).await;
             cluster.leader_but(Some(leader)).await;

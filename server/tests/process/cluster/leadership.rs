@@ -1,4 +1,4 @@
-//! Leadership that moves on request and on SIGTERM, and a member that has lost its quorum.
+//! Tests leadership transfer on request and on SIGTERM, and a member that has lost quorum.
 
 use std::time::{Duration, Instant};
 
@@ -31,7 +31,7 @@ async fn leadership_moves_on_request_and_before_a_leader_ends() {
     let told = Instant::now();
     cluster.nodes[leader].signal(Signal::SIGTERM);
     let next = cluster.leader_but(Some(leader)).await;
-    // Nobody had to notice that the leader is silent: that takes an election timeout (1 s) at least.
+    // Faster than failure detection, which takes at least one election timeout (1 s).
     assert!(told.elapsed() < Duration::from_millis(900), "a leader after {:?}", told.elapsed());
     cluster.nodes[next].put("after", "the leader").await;
     let status = cluster.nodes[leader].ended();
@@ -40,7 +40,7 @@ async fn leadership_moves_on_request_and_before_a_leader_ends() {
     load.check(&cluster).await;
 }
 
-/// As when all are told to end at once.
+/// This happens when all members get SIGTERM at the same time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_leads_no_longer_waits_for_no_heir() {
     let mut cluster = Cluster::of(3).await;
@@ -65,7 +65,7 @@ async fn without_a_quorum_writes_time_out_and_serializable_reads_go_on() {
         cluster.nodes[other].pause();
     }
     let range = |serializable| pb::RangeRequest { key: "k".into(), serializable, ..Default::default() };
-    // A write that is late may be carried out all the same, even after the cut: it is of a key that nobody looks at.
+    // A write that timed out may still be applied once quorum returns, so use a key that the test never reads.
     let put = |value: &'static str| pb::PutRequest { key: "late".into(), value: value.into(), ..Default::default() };
     let (mut forwarding, mut waiting, mut reading) = (node.kv(), node.kv(), node.kv());
     let asked = Instant::now();
@@ -75,7 +75,7 @@ async fn without_a_quorum_writes_time_out_and_serializable_reads_go_on() {
     };
     let (forwarded, unproposed, read) =
         tokio::join!(forwarding.put(put("to a leader that is gone")), leaderless, reading.range(range(false)));
-    // Both waited for an election timeout of two seconds and five.
+    // Each put waits for the request timeout: 5 s plus two election timeouts. The second one starts 2.5 s later.
     assert!(Duration::from_millis(9_400) < asked.elapsed(), "they waited {:?}", asked.elapsed());
     let text = |refused: tonic::Status| (refused.code(), refused.message().to_owned());
     let late = (Code::Unavailable, "etcdserver: request timed out".to_owned());

@@ -1,4 +1,4 @@
-//! What a learner answers: as etcd's, nothing but what it can say for itself.
+//! Tests that a learner, as in etcd, serves only the requests it can handle locally.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use tonic::Code;
 
 use super::{Cluster, PATIENCE, promote};
 
-/// Whoever asks a load balancer's question is sent elsewhere until the member votes.
+/// A load balancer's health check fails until the member is promoted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_learner_is_not_healthy_to_grpc() {
     let mut cluster = Cluster::of(1).await;

@@ -1,4 +1,5 @@
-//! A lease that outlives the leader that granted it: renewed through followers, never early, bounded late.
+//! Leases across failovers: they can be renewed through followers, never expire early, and expire late only within a
+//! bound.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,8 @@ use super::{Cluster, Node, PATIENCE};
 
 const TTL: i64 = 3;
 
-/// Renews once, and again until it works. The moment of the last asking is the earliest that the new time begins at.
+/// Renews a lease, retrying until it succeeds. Returns when the last request was sent, which is the earliest that the
+/// new TTL can have started.
 async fn renew(node: &Node, id: i64) -> Instant {
     let (mut client, began) = (LeaseClient::new(node.channel.clone()), Instant::now());
     loop {
@@ -29,7 +31,7 @@ async fn renew(node: &Node, id: i64) -> Instant {
     }
 }
 
-/// A read under way is refused when the leader changes.
+/// Whether a key exists. Retries, because a read in flight fails when the leader changes.
 async fn is_there(node: &Node, key: &'static str) -> bool {
     let began = Instant::now();
     loop {
@@ -57,7 +59,7 @@ async fn a_lease_renewed_through_a_follower_survives_the_leader_and_ends_in_time
     let left = renew(&cluster.nodes[follower], 8).await;
     let began = Instant::now();
     let mut held = began;
-    // Longer than it would live without the renewals behind the change of leaders, which begins its time anew.
+    // Longer than the lease would last without renewals after the failover, which restarts its TTL.
     while began.elapsed() < Duration::from_secs(TTL as u64 + 6) {
         held = renew(&cluster.nodes[follower], 7).await;
         if cluster.nodes[leader].is_running() && Duration::from_secs(1) < began.elapsed() {
@@ -71,7 +73,8 @@ async fn a_lease_renewed_through_a_follower_survives_the_leader_and_ends_in_time
     }
     let ttl = Duration::from_secs(TTL as u64);
     while is_there(&cluster.nodes[other], "held").await {
-        // A tick, the way through the log, and what a busy machine takes; the new leader's time began anew before the renewals.
+        // Allows for a tick, Raft replication and a busy machine. The new leader restarted the TTL before the last
+        // renewal.
         assert!(held.elapsed() < ttl + Duration::from_secs(3), "there after {:?}", held.elapsed());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -81,7 +84,8 @@ async fn a_lease_renewed_through_a_follower_survives_the_leader_and_ends_in_time
     cluster.agree().await;
 }
 
-/// The question that the old leader does not answer ends after five seconds; the next leader's patience with this lease ends before.
+/// A renewal forwarded to the hung leader times out after five seconds. The new leader would expire this lease before
+/// then.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_renewal_through_a_follower_does_not_wait_for_a_leader_that_hangs() {
     const SHORT: i64 = 2;
@@ -98,7 +102,8 @@ async fn a_renewal_through_a_follower_does_not_wait_for_a_leader_that_hangs() {
     assert_eq!(answer.unwrap().unwrap().ttl, SHORT, "{}", cluster.logs());
 }
 
-/// Each of these leaders ends before the lease does, and what is left then, in whole seconds, is all that the next one gives. A leader that gave it all of its time again would never see it end.
+/// Each leader shuts down before the lease expires, and the next one uses the remaining TTL, in whole seconds. If each
+/// leader restored the full TTL, the lease would never expire.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lease_ends_however_often_leaders_are_told_to_end() {
     let mut cluster = Cluster::of(3).await;

@@ -1,5 +1,8 @@
-//! A steady load through all members, and what must be true of it afterwards: every acknowledged write is in everybody's history, once, at
-//! its revision; reads never went back; a watcher that moved between members missed nothing and saw nothing twice.
+//! A steady load through all members, and the invariants that are checked afterwards:
+//!
+//! - Every acknowledged write is in every member's history, exactly once, at its revision.
+//! - Reads are never stale.
+//! - A watcher that moves between members sees every event exactly once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -18,10 +21,10 @@ use super::{Cluster, PATIENCE, REQUEST};
 
 const WRITERS: usize = 6;
 const READERS: usize = 2;
-/// What the load writes starts with it.
+/// Prefix of all keys that the load writes.
 const PREFIX: &str = "key-";
 
-/// A write as the history has it: revision, key, value.
+/// A write in the history: revision, key, value.
 type Written = (i64, String, String);
 
 #[derive(Default)]
@@ -30,12 +33,12 @@ struct Shared {
     members: Mutex<Vec<Channel>>,
     /// By revision.
     acknowledged: Mutex<BTreeMap<i64, (String, String)>>,
-    /// The newest acknowledged write of each key.
+    /// The revision of each key's newest acknowledged write.
     newest: Mutex<BTreeMap<String, i64>>,
     reads: AtomicU64,
 }
 
-/// A load that goes on until it is checked.
+/// A load that runs until it is checked.
 pub(crate) struct Load {
     shared: Arc<Shared>,
     tasks: Vec<JoinHandle<()>>,
@@ -43,7 +46,7 @@ pub(crate) struct Load {
 }
 
 impl Load {
-    /// Starts it, with a watcher whose first member is `watched`.
+    /// Starts the load. The watcher first connects to the member at index `watched`.
     pub(crate) fn start(cluster: &Cluster, watched: usize) -> Self {
         let shared = Arc::new(Shared::default());
         *shared.members.lock().unwrap() = cluster.nodes.iter().map(|node| node.channel.clone()).collect();
@@ -58,7 +61,7 @@ impl Load {
         Self { shared, tasks, watcher }
     }
 
-    /// Uses one more member.
+    /// Updates the list of members after the cluster has grown.
     pub(crate) fn follow(&self, cluster: &Cluster) {
         *self.shared.members.lock().unwrap() = cluster.nodes.iter().map(|node| node.channel.clone()).collect();
     }
@@ -67,7 +70,7 @@ impl Load {
         self.shared.acknowledged.lock().unwrap().len()
     }
 
-    /// Waits until so many more writes are acknowledged.
+    /// Waits until `writes` more writes are acknowledged.
     pub(crate) async fn progress(&self, writes: usize) {
         let (began, goal) = (Instant::now(), self.acknowledged() + writes);
         while self.acknowledged() < goal {
@@ -76,7 +79,7 @@ impl Load {
         }
     }
 
-    /// Ends the load, checks it on every member, and tells how much it was.
+    /// Stops the load, checks the invariants on every member, and returns a summary.
     pub(crate) async fn check(self, cluster: &Cluster) -> String {
         self.shared.is_over.store(true, Ordering::Relaxed);
         for task in self.tasks {
@@ -128,7 +131,7 @@ impl Shared {
     }
 }
 
-/// Each value is sent once: what became of one that failed stays open.
+/// Each value is sent only once, because the outcome of a failed put is unknown.
 async fn write(shared: Arc<Shared>, writer: usize) {
     for number in 0.. {
         if shared.is_over() {
@@ -149,7 +152,7 @@ async fn write(shared: Arc<Shared>, writer: usize) {
     }
 }
 
-/// Through any member, a read that began after a write was acknowledged sees it.
+/// Checks that a read on any member sees every write that was acknowledged before the read started.
 async fn read(shared: Arc<Shared>, reader: usize) {
     for turn in reader.. {
         if shared.is_over() {
@@ -177,13 +180,13 @@ async fn open(channel: &Channel, start_revision: i64) -> Option<tonic::Streaming
     let create =
         pb::WatchCreateRequest { key: PREFIX.into(), range_end: "key.".into(), start_revision, ..Default::default() };
     ask.send(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }).await.unwrap();
-    // The sender lives as long as the stream: its end would end it.
+    // Keep the request stream open: closing it would end the watch.
     let requests = tokio_stream::StreamExt::chain(ReceiverStream::new(requests), tokio_stream::pending());
     let mut client = WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
     Some(tokio::time::timeout(REQUEST, client.watch(requests)).await.ok()?.ok()?.into_inner())
 }
 
-/// Adds a response's events; their revisions go up.
+/// Appends a response's events, checking that their revisions increase.
 fn take(response: pb::WatchResponse, events: &mut Vec<Written>) {
     assert!(!response.canceled, "{}", response.cancel_reason);
     for event in response.events {
@@ -195,7 +198,7 @@ fn take(response: pb::WatchResponse, events: &mut Vec<Written>) {
     }
 }
 
-/// Watches until the end was seen, and goes on at the next member when one fails.
+/// Watches until the end marker arrives. Resumes on the next member when one fails.
 async fn watch(shared: Arc<Shared>, first: usize) -> Vec<Written> {
     let mut events: Vec<Written> = Vec::new();
     for turn in first.. {
@@ -204,7 +207,7 @@ async fn watch(shared: Arc<Shared>, first: usize) -> Vec<Written> {
             tokio::time::sleep(Duration::from_millis(50)).await;
             continue;
         };
-        // Silence of a stopped member is an end like any other.
+        // A paused member sends nothing, so treat a timeout like a broken stream.
         while let Ok(Ok(Some(response))) = tokio::time::timeout(REQUEST, responses.message()).await {
             take(response, &mut events);
             if events.last().is_some_and(|(_, _, value)| value == "end") {
@@ -215,7 +218,7 @@ async fn watch(shared: Arc<Shared>, first: usize) -> Vec<Written> {
     unreachable!("there is always another member");
 }
 
-/// All that a member holds of the load, up to a revision.
+/// The load's writes in a member's history, up to revision `upto`.
 async fn history(channel: &Channel, upto: i64) -> Vec<Written> {
     let mut events = Vec::new();
     let mut responses = open(channel, 1).await.unwrap();

@@ -1,4 +1,5 @@
-//! Clusters of real processes on loopback: killed, stopped, grown, wiped and cut, under a load that is checked afterwards.
+//! Tests clusters of real processes on loopback. Members are killed, paused, added, wiped and cut off under a load that
+//! is verified afterwards.
 
 mod corruption;
 mod damage;
@@ -30,12 +31,12 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::member::{Home, Member, free_port};
 
-/// How long anything may take on a busy machine.
+/// General timeout, long enough for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// How long one request may take: a stopped process answers nothing.
+/// Timeout for one request. A paused process never responds.
 const REQUEST: Duration = Duration::from_secs(3);
 
-/// One member and a connection to it that outlives its restarts.
+/// One member, and a client channel that survives its restarts.
 pub(crate) struct Node {
     pub home: Home,
     pub channel: Channel,
@@ -89,7 +90,7 @@ impl Node {
         self.serves().await;
     }
 
-    /// Waits until the process ends.
+    /// Waits for the process to exit.
     pub(crate) fn ended(&mut self) -> std::process::ExitStatus {
         self.process.take().unwrap().wait()
     }
@@ -99,7 +100,7 @@ impl Node {
         self.ended();
     }
 
-    /// What the member says of itself, if it answers.
+    /// The member's status, or `None` on an error or timeout.
     pub(crate) async fn status(&self) -> Option<pb::StatusResponse> {
         let mut client = self.maintenance();
         let asked = tokio::time::timeout(REQUEST, client.status(pb::StatusRequest {})).await;
@@ -110,7 +111,7 @@ impl Node {
         self.status().await.unwrap().header.unwrap().member_id
     }
 
-    /// Writes until it works.
+    /// Puts a key, retrying until it succeeds. Returns the revision.
     pub(crate) async fn put(&self, key: &str, value: &str) -> i64 {
         let (mut client, began) = (self.kv(), Instant::now());
         loop {
@@ -131,12 +132,12 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// A new cluster that serves.
+    /// Starts a new cluster and waits until all members serve.
     pub(crate) async fn of(count: usize) -> Self {
         Self::of_with(count, &[]).await
     }
 
-    /// The same, with these flags for each member.
+    /// Starts a new cluster with extra flags for every member.
     pub(crate) async fn of_with(count: usize, flags: &[&str]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let mut nodes: Vec<_> = (0..count).map(|number| Node::new(&directory, number)).collect();
@@ -152,7 +153,7 @@ impl Cluster {
         Self { nodes, directory }
     }
 
-    /// Who leads: a running member but `not` which says so itself.
+    /// Waits for a running member other than `not` to report itself as leader, and returns its index.
     pub(crate) async fn leader_but(&self, not: Option<usize>) -> usize {
         let began = Instant::now();
         loop {
@@ -179,7 +180,7 @@ impl Cluster {
         (self.leader().await + 1) % self.nodes.len()
     }
 
-    /// Waits until all members have the same hash at the same revision, and gives the revision.
+    /// Waits until all running members have the same hash at the same revision, and returns that revision.
     pub(crate) async fn agree(&self) -> i64 {
         let began = Instant::now();
         loop {
@@ -197,7 +198,7 @@ impl Cluster {
         }
     }
 
-    /// Kills a member, and puts more than the others keep with `--snapshot-catchup-entries=5`.
+    /// Kills a member, then writes more entries than the others retain with `--snapshot-catchup-entries=5`.
     pub(crate) async fn miss_entries(&mut self, away: usize, value: &str) {
         self.nodes[away].kill();
         for _ in 0..30 {
@@ -205,19 +206,19 @@ impl Cluster {
         }
     }
 
-    /// Adds a member and starts it; a member is known to the cluster before it runs.
+    /// Adds a new member to the cluster and then starts it.
     pub(crate) async fn add(&mut self, by: usize, is_learner: bool) -> u64 {
         let node = Node::new(&self.directory, self.nodes.len());
         self.nodes.push(node);
         self.join(by, self.nodes.len() - 1, is_learner).await
     }
 
-    /// Lets a member without data join.
+    /// Adds an existing node with an empty data directory to the cluster, and starts it.
     pub(crate) async fn join(&mut self, by: usize, joining: usize, is_learner: bool) -> u64 {
         let request = pb::MemberAddRequest { peer_ur_ls: vec![self.nodes[joining].home.peer_url()], is_learner };
         let began = Instant::now();
         let added = loop {
-            // Refused while another change is under way or a member is not connected yet.
+            // Rejected while another membership change is in progress or a member is not connected yet.
             match self.nodes[by].cluster().member_add(request.clone()).await {
                 Ok(added) => break added.into_inner(),
                 Err(refused) => assert!(began.elapsed() < PATIENCE, "{refused}"),
@@ -240,7 +241,7 @@ impl Cluster {
         }
     }
 
-    /// The end of everybody's log.
+    /// The tail of every member's server log.
     pub(crate) fn logs(&self) -> String {
         let tail = |log: String| log.lines().rev().take(15).map(|line| format!("{line}\n")).collect::<String>();
         self.nodes
@@ -251,7 +252,7 @@ impl Cluster {
     }
 }
 
-/// Gives a learner its vote, as soon as it has come far enough.
+/// Promotes a learner as soon as it has caught up.
 async fn promote(cluster: &Cluster, by: usize, id: u64) {
     let began = Instant::now();
     while let Err(refused) = cluster.nodes[by].cluster().member_promote(pb::MemberPromoteRequest { id }).await {

@@ -1,11 +1,11 @@
-//! Leaders that are removed by a request to another member, under load: each hands over, and nobody's patience has to end first.
+//! Removes leaders through another member, under load. Each transfers leadership, so no election timeout has to expire.
 
 use detcd_proto::etcdserverpb as pb;
 
 use super::Cluster;
 use super::load::Load;
 
-/// Why a member campaigned in this term, by its own log.
+/// The reason for which a member campaigned in `term`, according to its server log.
 fn cause(log: &str, term: u64) -> Option<String> {
     let lines = log.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
     let mut campaigns = lines.filter(|line| line["why"].is_string() && line["term"] == term);
@@ -14,7 +14,7 @@ fn cause(log: &str, term: u64) -> Option<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_another_member_removes_hands_over() {
-    // So long that on a busy machine nobody takes a leader for lost that is only slow.
+    // Long enough that a slow leader on a busy machine does not trigger an election.
     let mut cluster = Cluster::of_with(5, &["--election-timeout=3000"]).await;
     let load = Load::start(&cluster, 0);
     load.progress(20).await;

@@ -1,4 +1,4 @@
-//! A request that is slow says why.
+//! Tests that slow requests are logged with their cause.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A member that takes a leader's store serves on: its clients notice a pause, and nothing else.
+//! A member keeps serving while it installs a snapshot from the leader: its clients notice only a pause.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,9 +18,9 @@ use tonic::{Code, Request, Streaming};
 use super::{Cluster, Node, PATIENCE};
 use crate::member::free_port;
 
-/// More than a leader sends to a member that does not answer.
+/// More entries than a leader sends to an unresponsive follower.
 const MISSED: i64 = 700;
-/// Two kinds, in both directions, with two other members.
+/// Two stream types, in both directions, with two peers.
 const STREAMS: usize = 8;
 
 fn create() -> pb::WatchRequest {
@@ -41,9 +41,9 @@ async fn next(stream: &mut Streaming<pb::WatchResponse>) -> pb::WatchResponse {
     answer.expect("the stream goes on").expect("and does not end")
 }
 
-/// Reads the member's own state until it is told to stop. Every read works, and none goes back.
+/// Runs serializable reads until `is_over` is set. Every read must succeed, and the revision must never decrease.
 async fn read_on(node: &Node, is_over: Arc<AtomicBool>) -> JoinHandle<()> {
-    // A connection that waits as long as its member is paused.
+    // A connection without a timeout, because the member will be paused.
     let address = format!("http://127.0.0.1:{}", node.home.client_port);
     let (mut client, mut seen) = (pb::kv_client::KvClient::connect(address).await.unwrap(), 0);
     tokio::spawn(async move {
@@ -55,7 +55,8 @@ async fn read_on(node: &Node, is_over: Arc<AtomicBool>) -> JoinHandle<()> {
     })
 }
 
-/// Pauses a member once its streams are open. Before that, what is posted to it gets lost, and its leader sends it a store of that early moment.
+/// Pauses a member once its peer streams are open. Before that, messages posted to it are lost, and the leader would
+/// send it a snapshot of that early state.
 async fn pause(node: &Node) {
     let began = Instant::now();
     while node.home.log().matches("established TCP streaming connection").count() < STREAMS {
@@ -65,7 +66,7 @@ async fn pause(node: &Node) {
     node.pause();
 }
 
-/// Writes until the others have forgotten what a paused member needs, and answers the last revision.
+/// Pauses a member and writes until the others have compacted the entries it needs. Returns the last revision.
 pub(super) async fn leave_behind(cluster: &Cluster, away: usize) -> i64 {
     pause(&cluster.nodes[away]).await;
     let mut revision = 0;
@@ -75,7 +76,7 @@ pub(super) async fn leave_behind(cluster: &Cluster, away: usize) -> i64 {
     revision
 }
 
-/// A follower with a watcher and a reader.
+/// A cluster in which one follower serves a watcher and a reader.
 struct Served {
     cluster: Cluster,
     away: usize,
@@ -85,7 +86,7 @@ struct Served {
 }
 
 impl Served {
-    /// Also answers the revision after which the watcher begins.
+    /// Also returns the revision after which the watcher starts.
     async fn start() -> (Self, i64) {
         let cluster = Cluster::of_with(3, &["--snapshot-count=20", "--snapshot-catchup-entries=5"]).await;
         let away = cluster.follower().await;
@@ -95,7 +96,8 @@ impl Served {
         (Self { cluster, away, stream, is_over, reading }, revision)
     }
 
-    /// It took a store, no read has failed, and after a kill it starts with all that the others have.
+    /// Checks that the follower installed a snapshot, that no read failed, and that it has all data after a kill and
+    /// restart.
     async fn finish(self) {
         let Self { mut cluster, away, is_over, reading, .. } = self;
         let written = cluster.nodes[away].put("k", "last").await;
@@ -142,7 +144,7 @@ async fn a_watcher_is_told_that_a_leaders_store_is_compacted() {
     served.finish().await;
 }
 
-/// Passes connections on to a port, but ends the first one that posts rows after a megabyte.
+/// Proxies connections to `port`, but cuts the first row snapshot transfer after 1 MiB.
 async fn cut_first_rows(listener: TcpListener, port: u16) {
     let has_cut = Arc::new(AtomicBool::new(false));
     while let Ok((mut from, _)) = listener.accept().await {

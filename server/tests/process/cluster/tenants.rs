@@ -1,4 +1,4 @@
-//! Every member knows what each prefix with a quota holds, whatever was done to its keys.
+//! Tests that every member tracks the usage of each prefix with a quota correctly, across all kinds of writes.
 
 use std::time::{Duration, Instant};
 
@@ -60,7 +60,7 @@ async fn usage_follows_writes_large_deletes_and_restarts() {
         if let Some(prefix) = PREFIXES.get(round as usize) {
             node.put(&format!("/_detcd/quota/{prefix}"), "{}").await;
         }
-        // A delete without an end is the one way to write a key twice in one revision.
+        // An open-ended delete is the only way to write a key twice in one revision.
         txn(node, [put(98, 9), delete_from(97), put(99, dice.draw(0, 50))]).await.unwrap();
     }
     assert_counted(&cluster.nodes[follower]).await;

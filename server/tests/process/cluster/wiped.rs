@@ -1,4 +1,5 @@
-//! A member whose directory is lost: it cannot found its cluster again, and comes back as a new one, by the log or by a snapshot.
+//! A member that lost its data directory cannot bootstrap again. It rejoins as a new member and catches up from the log
+//! or a snapshot.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +9,7 @@ use detcd_proto::etcdserverpb as pb;
 use detcd_proto::etcdserverpb::kv_client::KvClient;
 use tonic::transport::Channel;
 
-/// More than a leader keeps of its log in memory.
+/// More entries than a leader keeps in memory.
 const ENTRIES: usize = 10_500;
 const WRITERS: usize = 128;
 
@@ -78,7 +79,7 @@ async fn a_member_on_an_older_copy_of_its_directory_ends() {
     let copied = std::process::Command::new("cp").arg("-r").args([&data_dir, &copy]).status().unwrap();
     assert!(copied.success());
     cluster.nodes[old].start().await;
-    // The others count on these.
+    // The leader relies on the member having these entries.
     for number in 0..100 {
         cluster.nodes[leader].put(&format!("acknowledged-{number}"), "1").await;
     }
@@ -95,7 +96,7 @@ async fn a_member_on_an_older_copy_of_its_directory_ends() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_far_behind_comes_back_under_a_flood_of_writes() {
-    // So few that they are overtaken while a store is made and sent.
+    // So few entries that new writes overtake them while a snapshot is made and sent.
     let mut cluster = Cluster::of_with(3, &["--snapshot-catchup-entries=20"]).await;
     let (leader, lost) = (cluster.leader().await, cluster.follower().await);
     cluster.nodes[lost].kill();

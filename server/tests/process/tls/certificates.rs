@@ -1,4 +1,4 @@
-//! Certificates that a real member must accept or refuse as etcd does. `tests/certificates/generate.sh` makes them.
+//! Certificates that a real member must accept or reject as etcd does. `tests/certificates/generate.sh` generates them.
 
 use std::io;
 use std::path::Path;

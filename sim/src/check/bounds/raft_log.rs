@@ -1,6 +1,7 @@
-//! The Raft log in memory stays within its share of the memory budget, checked after every step.
+//! Checks after every step that the in-memory Raft log stays within its share of the memory budget.
 //!
-//! Only entries that are not durable yet may exceed it: the driver admits one message of any size whenever there is room.
+//! Only entries that are not yet durable may exceed the share, because the driver admits one message of any size
+//! whenever some budget is free.
 
 use std::sync::Arc;
 
@@ -15,7 +16,7 @@ pub struct RaftLogOracle {
 }
 
 impl RaftLogOracle {
-    /// An observer for the member that has this budget.
+    /// Creates an observer that checks `memory`, the member's budget, before calling `next`.
     #[must_use]
     pub fn before(next: Arc<dyn EngineObserver>, memory: &MemoryBudget) -> Arc<Self> {
         Arc::new(Self { memory: memory.clone(), next })

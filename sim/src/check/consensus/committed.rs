@@ -1,5 +1,5 @@
-//! The committed log, in which no request appears twice. A payload contains its request ID, so equal payloads are the
-//! same request.
+//! Collects the committed log and checks that no request appears in it twice. A payload contains its request ID, so
+//! equal payloads are the same request.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use bytes::Bytes;
 use detcd_core::ids::Index;
 use detcd_core::raft::{Entry, EntryKind};
 
-/// Entries from the first on.
+/// All committed entries, starting at index 1.
 #[derive(Default)]
 pub(super) struct CommittedLog {
     pub(super) entries: Vec<Entry>,

@@ -1,4 +1,5 @@
-//! Who belonged to the cluster after which entry: etcd's rules for membership changes once more, written from what its documentation promises, over the committed log.
+//! A reference model of cluster membership over the committed log, written from etcd's documented rules for
+//! configuration changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,15 +8,15 @@ use detcd_core::membership::{ConfChangeKind, Member};
 use detcd_core::raft::{Configuration, Entry, EntryKind};
 use detcd_io::codec::entry::decode_conf_change;
 
-/// Learners of one cluster.
+/// The maximum number of learners in a cluster.
 const LEARNERS_MAX: usize = 1;
 
-/// All clusters that there ever were.
+/// Every configuration that the cluster has had.
 #[derive(Debug, Default)]
 pub struct Roster {
     members: BTreeMap<MemberId, Known>,
     removed: BTreeSet<MemberId>,
-    /// Who belonged to the cluster from which entry on. Before the first one: nobody.
+    /// Each configuration with the index at which it took effect. Before the first, the configuration is empty.
     clusters: Vec<(Index, Configuration)>,
 }
 
@@ -26,10 +27,10 @@ struct Known {
 }
 
 impl Roster {
-    /// The next entry was committed.
+    /// Applies the next committed entry.
     ///
     /// # Errors
-    /// It is no change that a member could have logged.
+    /// The entry is a configuration change that no member could have logged.
     pub fn on_committed(&mut self, entry: &Entry) -> Result<(), String> {
         if entry.kind == EntryKind::Normal {
             return Ok(());
@@ -44,10 +45,12 @@ impl Roster {
         Ok(())
     }
 
-    /// Whether the cluster was this one at a place from `first` to `last`. If `same` is its number, it needs no comparison; says which number it has.
+    /// Returns the position of `configuration` in the history, if it was in effect at some index from `first` to
+    /// `last`. `None` stands for the initial empty configuration. `same` is a position already known to match, which
+    /// saves the comparison.
     ///
     /// # Errors
-    /// It was not.
+    /// The configuration was not in effect in that range.
     pub(super) fn number(
         &self,
         configuration: &Configuration,
@@ -65,13 +68,12 @@ impl Roster {
         later.into_iter().find(is_it).map(Some).ok_or(())
     }
 
-    /// Whether this member was removed.
     #[must_use]
     pub fn has_removed(&self, id: MemberId) -> bool {
         self.removed.contains(&id)
     }
 
-    /// Carries out a change. Whether that changed anything for Raft.
+    /// Applies a change. Returns whether the Raft configuration changed.
     fn change(&mut self, node: MemberId, kind: ConfChangeKind) -> bool {
         if self.removed.contains(&node) {
             return false;

@@ -1,16 +1,21 @@
-//! Nobody reads or writes without the right to, and whoever has it is served.
+//! Permissions oracle: a request is served exactly when its user has the required permissions.
 //!
-//! The log tells who had which rights after each of its entries; a [`model`] of its own follows it. Three things must hold.
+//! An independent [`model`] follows the log and yields the permissions after each entry. The following must hold:
 //!
-//! * **An entry** is carried out if the user whose name is on it has the rights that it [`needs`] where it stands, and only then; one whose user was looked up before the last change of users and
-//!   roles is refused if it is about keys. That is exact: what all members store is compared with the same replay.
-//! * **What a client was told** it could have been told at one moment between its question and the answer. For a linearizable read, and for whatever goes through the log, that moment is after everything that was
-//!   committed when it was asked: a revocation counts from its answer on. A read of a member's own state – a serializable one, a watcher's creation, a lease's keys, the right to compact or to hash – is judged by what
-//!   that member has applied, which may be the past, but never before what it had applied when it was asked. An answer with a revision was judged where that revision was the newest.
-//! * **Who was refused** had not the right at one of these moments either.
-//! * **A token** ends with the password that it was given for, with its user, and with authentication.
+//! - **Entries.** An entry is executed if and only if its user has the permissions that it [`needs`] at its log
+//!   position. A KV entry whose user was resolved before the latest change to users or roles is rejected. This check is
+//!   exact, because all members' stores are compared with the same replay.
+//! - **Responses.** A response must be valid at some point between request and response. For a linearizable read or a
+//!   proposal, that point is after everything committed at request time, so a revocation takes effect once it is
+//!   acknowledged. Local operations (serializable reads, watch creation, listing a lease's keys, the permission to
+//!   compact or hash) are checked against the member's applied state. That state may be stale, but is no older than at
+//!   request time. A response with a revision was authorized while that revision was current.
+//! - **Denials.** A denied user lacked the permission at one of those points.
+//! - **Tokens.** A token becomes invalid when its user's password changes, its user is deleted, or authentication is
+//!   disabled.
 //!
-//! etcd promises no more: a watcher that was created goes on when its user loses the right to its keys, and a member that is cut off lets its users read what it has for as long as it does not hear of a revocation.
+//! etcd guarantees no more than this. An existing watcher continues after its user loses permission on its keys, and a
+//! partitioned member keeps serving local reads until it learns of a revocation.
 
 pub mod model;
 pub mod needs;
@@ -31,32 +36,32 @@ use super::{Promise, Violation};
 use crate::leases::Span;
 use crate::record::{Answer, Ask, History, Operation, Outcome};
 
-/// How somebody is turned away who may not do something.
+/// The error for a missing permission.
 pub const DENIED: &str = "etcdserver: permission denied";
-/// How somebody is turned away whose password is wrong, or whom nobody knows.
+/// The error for a wrong password or an unknown user.
 pub const NOT_LET_IN: &str = "etcdserver: authentication failed, invalid user ID or password";
-/// How somebody is turned away whose rights changed meanwhile.
+/// The error for a request that was authorized before the auth store changed.
 pub const OUTDATED: &str = "etcdserver: revision of auth store is old";
 
-/// Whether a request was turned away for want of a right: nothing came of it.
+/// Whether an error is an auth rejection, which means that the request had no effect.
 #[must_use]
 pub fn is_refusal(text: &str) -> bool {
     matches!(text, DENIED | NOT_LET_IN | OUTDATED)
 }
 
-/// Whose rights count: those that a user has now, or those that a member knows of.
+/// Which auth state a request is checked against.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Judged {
-    /// After everything that was committed when it was asked.
+    /// A state that includes everything committed at request time.
     Now,
-    /// After what the member at this place had applied.
+    /// The applied state of the member in this slot.
     At(usize),
 }
 
-/// What somebody was told.
+/// The outcome of a request, as far as auth is concerned.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Told {
-    /// What was asked for; from a read, at this newest revision.
+    /// The request was served. For a read, holds the revision in the response header.
     Served(Option<i64>),
     /// [`DENIED`].
     Denied,
@@ -67,7 +72,7 @@ pub enum Told {
 }
 
 impl Told {
-    /// What an error says about rights, if it does.
+    /// Classifies an error message. Returns `None` if it is not an auth error.
     #[must_use]
     pub fn of(text: &str) -> Option<Self> {
         match text {
@@ -79,39 +84,36 @@ impl Told {
     }
 }
 
-/// What a user asked for, and was told.
+/// A user's request and its observed auth outcome.
 #[derive(Clone, Debug)]
 pub struct Claim {
-    /// Who.
     pub user: String,
-    /// What that takes.
+    /// The permissions that the request requires.
     pub needs: Vec<Need>,
-    /// By whose knowledge.
     pub judged: Judged,
-    /// From the question to the answer.
+    /// From request to response.
     pub time: Span,
-    /// How it ended.
     pub told: Told,
-    /// The entry that gave the token which was shown, if that must still count.
+    /// The index of the entry that issued the presented token, if the token's validity is to be checked.
     pub token: Option<u64>,
 }
 
-/// Everything that the rights are judged by.
+/// The inputs of the permissions oracle.
 pub struct Grounds<'a> {
-    /// Whatever was committed.
+    /// The committed log.
     pub log: &'a [Entry],
-    /// What came of each entry.
+    /// The result of each entry.
     pub carried: &'a [Carried],
     /// The history of all keys.
     pub rows: &'a Rows,
-    /// When what was known.
+    /// The commit and applied indexes over time.
     pub progress: &'a LogProgress,
 }
 
-/// Checks the log, and what clients were told; `name_of` says as whom each of those of the load asks.
+/// Checks the log and the clients' responses. `name_of` maps a workload client to its user name.
 ///
 /// # Errors
-/// The first thing that was done without a right to it, or refused in spite of it.
+/// The first request that was served without permission, or denied despite it.
 pub fn check(grounds: &Grounds<'_>, history: &History, name_of: impl Fn(u64) -> String) -> Result<(), Violation> {
     let reigns = Reigns::read(grounds)?;
     for operation in &history.operations {
@@ -131,7 +133,8 @@ pub fn check(grounds: &Grounds<'_>, history: &History, name_of: impl Fn(u64) -> 
     })
 }
 
-/// What an operation of the load says about rights. `None`: nothing.
+/// Converts a workload operation into an auth observation. Returns `None` if its outcome says nothing about
+/// permissions.
 fn claim_of(operation: &Operation, user: &str) -> Option<Claim> {
     let Operation { ask, outcome, sent, took, place, .. } = operation;
     let told = match outcome {
@@ -148,18 +151,18 @@ fn claim_of(operation: &Operation, user: &str) -> Option<Claim> {
     Some(Claim { user, needs, judged, time: (*sent, *sent + *took), told, token: None })
 }
 
-/// Who had which rights, from the first entry to the last.
+/// The auth state over the whole log.
 struct Reigns {
-    /// From which entry on.
+    /// Each auth state with the index at which it took effect.
     rights: Vec<(u64, Rights)>,
-    /// The entries that changed who gets in, and how: somebody, or everybody.
+    /// The entries that changed credentials, with the affected user, or `None` for all users.
     logins: Vec<(u64, Option<String>)>,
-    /// Whose name is on each entry that wrote a revision.
+    /// The user name in the entry that wrote each revision.
     authors: Vec<(i64, String)>,
 }
 
 impl Reigns {
-    /// Follows the log, and looks at each entry on the way.
+    /// Builds the timeline from the log, checking each entry along the way.
     fn read(grounds: &Grounds<'_>) -> Result<Self, Violation> {
         let mut reigns = Self { rights: vec![(0, Rights::default())], logins: Vec::new(), authors: Vec::new() };
         let (mut revision, mut rights) = (1, Rights::default());
@@ -188,12 +191,12 @@ impl Reigns {
         Ok(reigns)
     }
 
-    /// The number of the rights that held after an entry.
+    /// The position of the auth state in effect after entry `index`.
     fn number_at(&self, index: u64) -> usize {
         self.rights.partition_point(|(from, _)| *from <= index) - 1
     }
 
-    /// Whether there was a moment at which somebody can have been told this.
+    /// Checks that the observed outcome was valid at some point during the request.
     fn judge(&self, grounds: &Grounds<'_>, claim: &Claim) -> Result<(), String> {
         let Claim { user, needs, judged, time, told, token } = claim;
         let last = grounds.progress.committed_by(time.1).min(grounds.carried.len() as u64);
@@ -208,7 +211,7 @@ impl Reigns {
             let rights = &self.rights[self.number_at(index)].1;
             needs.iter().all(|need| rights.allows(user, need, keys_of))
         };
-        // What hangs on leases changes with keys, all else with rights alone.
+        // Lease attachments change with the revision. Everything else changes only with the auth state.
         let goes_by_keys = needs.iter().any(|need| matches!(need, Need::KeysOf(..)));
         let state_at = |index| (self.number_at(index), if goes_by_keys { revision_at(index) } else { 0 });
         let mut states: Vec<u64> = (first..=last).collect();
@@ -250,13 +253,13 @@ impl Reigns {
         }
     }
 
-    /// What a client wrote has its user's name on it.
+    /// Checks that the entry of a client's put carries that client's user name.
     fn check_author(&self, grounds: &Grounds<'_>, operation: &Operation, user: &str) -> Result<(), String> {
         let (Ask::Put(_), Outcome::Answered(answer)) = (&operation.ask, &operation.outcome) else { return Ok(()) };
         let revision = answer.header().map_or(0, |header| header.revision);
         let Ok(at) = self.authors.binary_search_by_key(&revision, |(revision, _)| *revision) else { return Ok(()) };
         let author = &self.authors[at].1;
-        // While authentication is off, nobody's name is known.
+        // While authentication is disabled, entries carry no user name.
         let first = self.number_at(grounds.progress.committed_before(operation.sent));
         let last = self.number_at(grounds.progress.committed_by(operation.sent + operation.took));
         let was_off = self.rights[first..=last].iter().any(|(_, rights)| !rights.is_enabled());
@@ -267,7 +270,7 @@ impl Reigns {
     }
 }
 
-/// Whose password, or whose being there, a request changes.
+/// The user that a request adds, deletes, or changes the password of.
 fn login_of(request: &pb::InternalRaftRequest) -> Option<String> {
     let added = request.auth_user_add.as_ref().map(|request| &request.name);
     let changed = request.auth_user_change_password.as_ref().map(|request| &request.name);
@@ -275,13 +278,13 @@ fn login_of(request: &pb::InternalRaftRequest) -> Option<String> {
     added.or(changed).or(deleted).cloned()
 }
 
-/// The keys that hang on a lease after a revision.
+/// The keys attached to a lease as of `revision`.
 fn keys_of(rows: &Rows, lease: i64, revision: i64) -> Vec<Bytes> {
     let hangs = |key: &&Bytes| rows.at(key, revision).is_some_and(|kv| kv.lease == lease);
     rows.keys().filter(hangs).cloned().collect()
 }
 
-/// Whether an entry was carried out by right, or refused by right.
+/// Checks that an entry was executed or rejected in accordance with its user's permissions.
 fn check_entry(
     rights: &Rights,
     request: &pb::InternalRaftRequest,
@@ -298,7 +301,7 @@ fn check_entry(
     let is_refused =
         matches!(carried.refused, Some(Rejected::PermissionDenied | Rejected::AuthOldRevision | Rejected::UserEmpty));
     let may_be_refused = needs.iter().any(Need::may_be_missed);
-    // What is carried out for nobody, for another reason, needs no right.
+    // An entry that was rejected for another reason needs no permission.
     if is_allowed && (!is_refused || may_be_refused) || !is_allowed && carried.refused.is_some() {
         return Ok(());
     }
@@ -306,7 +309,8 @@ fn check_entry(
     Err(format!("{request:?} was {came}; {:?} has {rights:?}", header.username))
 }
 
-/// What an entry needs where it is applied. `None`: whoever took the request has asked, or nobody needs to.
+/// The permissions that an entry requires at apply time. `None` if the receiving member already checked them, or if
+/// none are required.
 fn needs_of_entry(request: &pb::InternalRaftRequest) -> Option<Vec<Need>> {
     if let Some(request) = &request.put {
         return Some(needs::of_put(request));
@@ -349,7 +353,8 @@ mod tests {
     use super::*;
     use crate::check::rows::Table;
 
-    /// A log whose entries are committed ten milliseconds apart, and at once applied by the member at place 0; the one at place 1 has stopped at entry 7.
+    /// A log whose entries commit 10 ms apart. The member in slot 0 applies them immediately, and the one in slot 1
+    /// stops at entry 7.
     struct Story {
         log: Vec<Entry>,
         carried: Vec<Carried>,
@@ -362,7 +367,7 @@ mod tests {
     }
 
     impl Story {
-        /// `u` may read from `a` to `c` from entry 7 on, and nothing from entry 8 on.
+        /// Entry 7 grants `u` read access from `a` to `c`, and entry 8 revokes it.
         fn of_a_revocation() -> Self {
             let revoked =
                 pb::AuthRoleRevokePermissionRequest { role: "r".to_owned(), key: "a".into(), range_end: "c".into() };
@@ -447,7 +452,7 @@ mod tests {
     #[test]
     fn an_answer_is_judged_where_its_revision_was_the_newest() {
         let mut story = Story::of_a_revocation();
-        // A revision for each of the last entries: 2 with the grant, 3 with the revocation.
+        // The grant is at revision 2 and the revocation at revision 3.
         (story.carried[6].revision, story.carried[7].revision, story.carried[8].revision) = (2, 3, 3);
         let served = |revision| story.claim(Judged::Now, (65, 95), Told::Served(Some(revision)));
         assert!(served(2) && !served(1) && !served(3));
@@ -471,12 +476,12 @@ mod tests {
         request
     }
 
-    /// Entries of `u`, who may write `a` at revision 7 of users and roles.
+    /// Whether the oracle accepts a put entry by `u`, who may write `a` as of auth revision 7.
     fn entry(key: &'static str, lease: i64, auth_revision: u64, refused: Option<Rejected>) -> bool {
         let mut requests = beginning();
         requests.push(granted(Type::Write, "a", ""));
         let mut story = Story::of(requests);
-        // `x` hangs on lease 7.
+        // `x` is attached to lease 7.
         let kv = KeyValue { key: "x".into(), mod_revision: 2, lease: 7, ..KeyValue::default() };
         let place = RevisionKey::put(detcd_core::ids::Revision::new(2, 0));
         let table = Table::from([(Bytes::copy_from_slice(place.as_slice()), kv.encode_to_vec().into())]);

@@ -1,6 +1,7 @@
-//! A small model of users and roles: what each committed change of them makes, and who may do what.
+//! A reference model of RBAC: the effect of each committed auth change, and the resulting permissions.
 //!
-//! Written from etcd's documented behaviour, not from the engine's code. Whether a range is covered is found by walking along it, from one grant to the next.
+//! Written from etcd's documented behaviour, not from the engine's code. Range coverage is checked by walking the range
+//! from one grant to the next.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,22 +11,22 @@ use detcd_proto::etcdserverpb as pb;
 
 use super::needs::{Access, Need};
 
-/// The user, and the role, that may do everything.
+/// Name of the superuser and of the superuser role.
 pub const ROOT: &str = "root";
 
-/// Users, roles and the switch at one moment.
+/// Users, roles and the auth-enabled flag at one point in the log.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Rights {
     is_enabled: bool,
-    /// Counts the changes.
+    /// The auth revision.
     revision: u64,
     /// The roles of each user.
     users: BTreeMap<String, BTreeSet<String>>,
-    /// What each role allows, by first key.
+    /// The grants of each role, sorted by start key.
     roles: BTreeMap<String, Vec<Grant>>,
 }
 
-/// What a role allows with a range of keys.
+/// A role's permission on a key range.
 #[derive(Clone, Debug, Eq, PartialEq)]
 struct Grant {
     kind: i32,
@@ -33,7 +34,7 @@ struct Grant {
     range_end: Bytes,
 }
 
-/// The first key after a range; `None`: it has no end.
+/// The exclusive end of a range, or `None` if it is unbounded.
 fn end_of(key: &[u8], range_end: &[u8]) -> Option<Vec<u8>> {
     match range_end {
         [] => Some([key, b"\0"].concat()),
@@ -60,34 +61,33 @@ impl Default for Rights {
 }
 
 impl Rights {
-    /// Whether they matter.
+    /// Whether authentication is enabled.
     #[must_use]
     pub const fn is_enabled(&self) -> bool {
         self.is_enabled
     }
 
-    /// Counts the changes.
+    /// The auth revision, which counts auth changes.
     #[must_use]
     pub const fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// Whether there is such a user.
     #[must_use]
     pub fn knows(&self, user: &str) -> bool {
         self.users.contains_key(user)
     }
 
-    /// Whether a user has the role that may do everything.
+    /// Whether the user has the root role.
     #[must_use]
     pub fn is_administrator(&self, user: &str) -> bool {
         self.users.get(user).is_some_and(|roles| roles.contains(ROOT))
     }
 
-    /// Takes in a request that was carried out. Says whether it was about users, roles or the switch.
+    /// Applies a request that succeeded. Returns whether it changed users, roles or the auth-enabled flag.
     pub fn take(&mut self, request: &pb::InternalRaftRequest) -> bool {
         if request.auth_enable.is_some() {
-            // This alone is no change that counts.
+            // Enabling auth does not bump the auth revision.
             return !std::mem::replace(&mut self.is_enabled, true);
         }
         let mut is_change = true;
@@ -98,9 +98,9 @@ impl Rights {
         } else if let Some(delete) = &request.auth_user_delete {
             self.users.remove(&delete.name);
         } else if request.auth_user_change_password.is_some() {
-            // It counts, and changes nobody's rights.
+            // Bumps the auth revision without changing any permission.
         } else if let Some(grant) = &request.auth_user_grant_role {
-            // So does no role that a user has already.
+            // Granting a role that the user already has does not bump the auth revision.
             is_change = self.users.entry(grant.user.clone()).or_default().insert(grant.role.clone());
         } else if let Some(revoke) = &request.auth_user_revoke_role {
             self.users.entry(revoke.name.clone()).or_default().remove(&revoke.role);
@@ -126,7 +126,7 @@ impl Rights {
         is_change
     }
 
-    /// Whether a user may do this, whose rights are looked up now; `keys_of` tells which keys hang on a lease.
+    /// Whether the user's current permissions satisfy the requirement. `keys_of` returns the keys attached to a lease.
     pub fn allows(&self, user: &str, need: &Need, keys_of: impl Fn(i64) -> Vec<Bytes>) -> bool {
         if !self.is_enabled || self.is_administrator(user) {
             return true;
@@ -139,7 +139,8 @@ impl Rights {
         }
     }
 
-    /// The same for an entry of the log, whose user was looked up at `revision`: if anything has changed since, keys are refused.
+    /// Like `allows`, for a Raft log entry whose user was resolved at auth revision `revision`. If the auth revision
+    /// has changed since, access to keys is denied.
     pub fn allows_entry(
         &self,
         (user, revision): (&str, u64),
@@ -155,7 +156,8 @@ impl Rights {
         !self.is_enabled || (is_current || needs_none) && self.allows(user, need, keys_of)
     }
 
-    /// Whether the grants of a user's roles cover a range without a gap. One that ends before it begins counts as its first key.
+    /// Whether the grants of the user's roles cover a range without a gap. An inverted range is treated as its start
+    /// key.
     fn covers(&self, user: &str, access: Access, key: &[u8], range_end: &[u8]) -> bool {
         let Some(roles) = self.users.get(user) else { return false };
         let grants = roles.iter().filter_map(|role| self.roles.get(role)).flatten();
@@ -179,7 +181,8 @@ impl Rights {
     }
 }
 
-/// Adds a grant, behind those of the same first key. etcd replaces another one of its very range only if that is the first of its key.
+/// Inserts a grant after those with the same start key. etcd replaces an existing grant of the same range only if it is
+/// the first one with that start key.
 fn grant(grants: &mut Vec<Grant>, given: Grant) {
     let first = grants.iter().position(|own| given.key <= own.key).unwrap_or(grants.len());
     match grants.get_mut(first) {
@@ -197,7 +200,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// A request of root's.
+    /// Builds a request sent by root.
     pub(in super::super) fn request(fill: impl FnOnce(&mut pb::InternalRaftRequest)) -> pb::InternalRaftRequest {
         let header = pb::RequestHeader { id: 1, username: ROOT.to_owned(), auth_revision: 1 };
         let mut request = pb::InternalRaftRequest { header: Some(header), ..pb::InternalRaftRequest::default() };
@@ -211,7 +214,7 @@ pub(super) mod tests {
         request(|request| request.auth_role_grant_permission = Some(grant))
     }
 
-    /// Authentication is on, and `u` has the role `r`, which allows nothing yet.
+    /// Requests that enable auth and give user `u` the role `r`, which has no permissions yet.
     pub(in super::super) fn beginning() -> Vec<pb::InternalRaftRequest> {
         let user = |name: &str| pb::AuthUserAddRequest { name: name.to_owned(), ..pb::AuthUserAddRequest::default() };
         let has =
@@ -252,7 +255,7 @@ pub(super) mod tests {
             ("e", "", true, true),
             ("f", "", false, false),
             ("b", "\0", false, false),
-            // Judged by its first key.
+            // An inverted range is checked as its start key.
             ("c", "b", true, false),
             ("x", "", false, true),
             ("x", "x\0", false, true),

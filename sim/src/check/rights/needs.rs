@@ -1,4 +1,5 @@
-//! What a request needs, by etcd's rules: for each range that it names, whichever way it will take, the right to read or to write it.
+//! The permissions that a request requires under etcd's rules: read or write access to every range that it names,
+//! whichever transaction branch runs.
 
 use bytes::Bytes;
 use detcd_proto::etcdserverpb as pb;
@@ -6,37 +7,38 @@ use pb::request_op::Request;
 
 use crate::record::Ask;
 
-/// What is done with a key.
+/// The type of access to a key.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Access {
-    /// Its value, or whether it is there, shows.
+    /// Reveals the key's value or existence.
     Read,
-    /// It changes.
+    /// Modifies the key.
     Write,
 }
 
-/// One thing that somebody must be allowed.
+/// One permission that a request requires.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Need {
-    /// To do this with all keys of a range, written as requests have it.
+    /// Access to every key of a range, given as the request's `key` and `range_end`.
     Keys(Access, Bytes, Bytes),
-    /// To do this with every key that hangs on a lease.
+    /// Access to every key attached to a lease.
     KeysOf(Access, i64),
-    /// To be anybody at all.
+    /// Any authenticated user.
     Name,
-    /// To be an administrator.
+    /// The root role.
     Administrator,
 }
 
 impl Need {
-    /// Whether this may be refused to somebody who may do it with the first key: etcd's search for that key in a range that ends before it begins passes over some grants, by the shape of its tree.
+    /// Whether this may be denied although the user has access to the start key. For an inverted range, etcd's lookup
+    /// of that key skips some grants, depending on the shape of its tree.
     #[must_use]
     pub fn may_be_missed(&self) -> bool {
         matches!(self, Self::Keys(_, key, end) if !matches!(end[..], [] | [0]) && end <= key)
     }
 }
 
-/// The needs of what a client of the load asks for.
+/// The requirements of a workload client's request.
 #[must_use]
 pub fn of(ask: &Ask) -> Vec<Need> {
     match ask {
@@ -48,7 +50,7 @@ pub fn of(ask: &Ask) -> Vec<Need> {
     }
 }
 
-/// To hang a key on a lease is to let the lease's other keys live or die with it.
+/// Attaching a key to a lease requires write access to the lease's other keys, because they all share its lifetime.
 #[must_use]
 pub fn of_put(request: &pb::PutRequest) -> Vec<Need> {
     let key = |access| Need::Keys(access, request.key.clone(), Bytes::new());
@@ -62,7 +64,7 @@ fn of_range(request: &pb::RangeRequest) -> Need {
     Need::Keys(Access::Read, request.key.clone(), request.range_end.clone())
 }
 
-/// What was there before shows, if that is asked for.
+/// `prev_kv` reveals the deleted values, so it also requires read access.
 #[must_use]
 pub fn of_delete(request: &pb::DeleteRangeRequest) -> Vec<Need> {
     let keys = |access| Need::Keys(access, request.key.clone(), request.range_end.clone());
@@ -71,7 +73,8 @@ pub fn of_delete(request: &pb::DeleteRangeRequest) -> Vec<Need> {
     needs
 }
 
-/// A comparison shows something of its keys. Both lists count, since which one runs shows something, too.
+/// A compare reveals information about its keys, so it requires read access. Both branches are checked, because which
+/// one runs also reveals information.
 #[must_use]
 pub fn of_txn(request: &pb::TxnRequest) -> Vec<Need> {
     let compared =

@@ -1,4 +1,5 @@
-//! One member's transport: messages, and whole stores, piece by piece, that may be cut off, end early or arrive as something else.
+//! One member's simulated transport for Raft messages and chunked snapshots. A snapshot may be interrupted, truncated
+//! or corrupted.
 
 use std::time::Duration;
 
@@ -15,39 +16,39 @@ use tokio::sync::oneshot;
 use super::{Content, Net};
 use crate::options::chance;
 
-/// How long the way of a snapshot may take.
+/// Timeout for sending a whole snapshot.
 const SHIPPING_PATIENCE: Duration = Duration::from_secs(20);
-/// Bytes of a snapshot that travel together: so few that even a small one can be cut off.
+/// Snapshot chunk size, small enough that even a small snapshot can be interrupted.
 const PIECE_BYTES: usize = 8 << 10;
-/// Where a spoilt snapshot is hurt: the pages that say where all others are. Bytes of rows carry no sum in etcd's format.
+/// Corruption starts within this prefix, which holds the meta pages. Row bytes have no checksum in etcd's format.
 const HEAD_BYTES: u64 = 8 << 10;
-/// How many of its bytes.
+/// Length of the corrupted range.
 const WOUND_BYTES: u64 = 64;
 
-/// The transport.
+/// A member's transport over the simulated network.
 pub(super) struct Wire {
     net: Net,
     place: usize,
 }
 
-/// How a snapshot is spoilt on its way.
+/// A fault injected into a snapshot in transit.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Spoilt {
-    /// It ends there, as if that were all.
+    /// The snapshot ends at this offset, as if it were complete.
     Short(u64),
-    /// Some bytes from there on are others.
+    /// Bytes starting at this offset are inverted.
     Hurt(u64),
 }
 
 impl Wire {
-    /// That of the member at `place`.
+    /// Creates the transport of the member at `place`.
     pub(super) const fn new(net: Net, place: usize) -> Self {
         Self { net, place }
     }
 }
 
 impl Net {
-    /// Takes a copy of a store to another member, piece by piece. `None`: it did not arrive, or is not taken.
+    /// Sends a snapshot to another member in chunks. Returns `None` if it was lost or rejected.
     async fn ship(&self, (from, to): (usize, MemberId), message: &Message, copy: StoreCopy) -> Option<()> {
         let (from, to, receiver_handle) = {
             let inner = self.look();
@@ -90,7 +91,7 @@ impl Net {
         answered.ok()
     }
 
-    /// Gives a store to the member at a place, and answers what that says.
+    /// Delivers a snapshot to the member in a slot and returns its response.
     async fn hand_over(
         &self,
         (from, to): (MemberId, usize),
@@ -103,7 +104,7 @@ impl Net {
         answered.await.ok()
     }
 
-    /// Whether, and how, the next snapshot is spoilt.
+    /// Decides whether and how to corrupt the next snapshot.
     fn spoil(&self, size: u64) -> Option<Spoilt> {
         let mut inner = self.look();
         let spoil = inner.weather.spoil;
@@ -115,7 +116,7 @@ impl Net {
     }
 }
 
-/// A store on its way.
+/// A snapshot in transit.
 struct Pieces<'a> {
     net: &'a Net,
     way: (usize, usize),
@@ -125,7 +126,8 @@ struct Pieces<'a> {
 }
 
 impl Pieces<'_> {
-    /// The next piece once it has arrived, or none at the end. `None`: the connection is lost.
+    /// Waits for the next chunk to arrive. Returns `Some(None)` at the end of the snapshot, and `None` if the
+    /// connection is lost.
     async fn next(&mut self) -> Option<Option<Bytes>> {
         let end = if let Some(Spoilt::Short(at)) = self.spoilt { at } else { u64::MAX };
         let room = usize::try_from(end - self.sent).unwrap_or(usize::MAX).min(PIECE_BYTES);
@@ -140,7 +142,8 @@ impl Pieces<'_> {
     }
 }
 
-/// The piece that begins at `begin`, with other bytes from `at` on.
+/// Inverts the bytes of a chunk that fall into the corrupted range. `begin` is the chunk's offset in the snapshot, and
+/// the range starts at `at`.
 fn hurt(piece: &Bytes, begin: u64, at: u64) -> Bytes {
     let is_hurt = |place: u64| at <= place && place < at + WOUND_BYTES;
     let bytes = piece.iter().zip(begin..);
@@ -159,7 +162,7 @@ impl Transport for Wire {
 
     fn send_snapshot(&self, to: MemberId, message: Message, copy: StoreCopy) {
         let (net, place) = (self.net.clone(), self.place);
-        // A task of the sender's node: it ends with the sender.
+        // The task runs on the sender's node, so it dies with the sender.
         drop(tokio::spawn(async move {
             let shipping = tokio::time::timeout(SHIPPING_PATIENCE, net.ship((place, to), &message, copy));
             let is_received = shipping.await.ok().flatten().is_some();

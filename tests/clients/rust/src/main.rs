@@ -1,4 +1,4 @@
-//! Does with etcd-client for Rust what README.md tells.
+//! Runs the operations described in README.md with the Rust etcd-client crate.
 
 use std::env;
 use std::error::Error;
@@ -45,7 +45,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// With a password, if there is one; otherwise the certificate tells who this is.
+/// Authenticates with the password if one is set, and otherwise with the client certificate.
 async fn connect(name: &str, password: &str) -> Result<Client, Box<dyn Error>> {
     let file = |variable: &str| -> Result<Vec<u8>, Box<dyn Error>> { Ok(fs::read(env::var(variable)?)?) };
     let tls = TlsOptions::new()

@@ -1,4 +1,4 @@
-//! A leaf of the map: a few keys next to each other, and their values.
+//! A leaf of the key map: a few adjacent keys and their values.
 
 use alloc::vec::Vec;
 use core::cmp::Ordering;
@@ -6,14 +6,14 @@ use core::ops::{Bound, ControlFlow, Range};
 
 use bytes::Bytes;
 
-/// Entries of a leaf.
+/// Maximum entries per leaf.
 pub(super) const LEN_MAX: usize = 64;
-/// Bytes of a leaf's keys from which on it is split, unless there is one alone.
+/// A leaf with more key bytes than this is split, unless it has only one key.
 pub(super) const BYTES_MAX: usize = 16 << 10;
-/// Room for so many more entries is made at once.
+/// Capacity grows by this many entries at a time.
 const LEN_STEP: usize = 8;
 
-/// A key, in the two parts that a leaf keeps it in.
+/// A key as a leaf stores it: the shared prefix and a suffix.
 #[derive(Clone, Copy, Debug)]
 pub(in super::super) struct Key<'a> {
     shared: &'a [u8],
@@ -33,7 +33,7 @@ impl Key<'_> {
         key
     }
 
-    /// Makes `key` this one.
+    /// Overwrites `key` with this key.
     pub(in super::super) fn copy_to(self, key: &mut Vec<u8>) {
         key.clear();
         key.extend_from_slice(self.shared);
@@ -45,14 +45,14 @@ impl Key<'_> {
     }
 }
 
-/// Keys in order, and their values. What all keys begin with is there once.
+/// Sorted keys and their values. The common prefix is stored once.
 #[derive(Clone, Debug)]
 pub(super) struct Leaf<V> {
-    /// The common beginning, then the rest of each key, one behind the other.
+    /// The common prefix, followed by the suffix of each key.
     bytes: Vec<u8>,
-    /// The length of the common beginning.
+    /// The length of the common prefix.
     shared: usize,
-    /// Where the rest of each key ends.
+    /// The end offset of each suffix in `bytes`.
     ends: Vec<u32>,
     values: Vec<V>,
 }
@@ -94,7 +94,7 @@ impl<V> Leaf<V> {
         &self.bytes[self.span(at)]
     }
 
-    /// Where a key is, or where it would be.
+    /// Binary search: the index of `key`, or the index at which to insert it.
     pub(super) fn find(&self, key: &[u8]) -> Result<usize, usize> {
         let shared = &self.bytes[..self.shared];
         let Some(rest) = key.strip_prefix(shared) else {
@@ -112,7 +112,7 @@ impl<V> Leaf<V> {
         Err(range.start)
     }
 
-    /// The entries within bounds.
+    /// The indices of the entries within the bounds.
     pub(super) fn within(&self, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Range<usize> {
         let start = match start {
             Bound::Unbounded => 0,
@@ -127,7 +127,7 @@ impl<V> Leaf<V> {
         start..end
     }
 
-    /// Puts an entry at the place where [`Self::find`] missed it.
+    /// Inserts an entry at the index where [`Self::find`] missed it.
     pub(super) fn insert(&mut self, at: usize, key: &[u8], value: V) {
         if self.values.is_empty() {
             self.bytes.clear();
@@ -152,7 +152,7 @@ impl<V> Leaf<V> {
         self.values.insert(at, value);
     }
 
-    /// Adds a key behind all others, to a leaf that only gathers for [`Self::take_packed`].
+    /// Appends a key without prefix compression, to a leaf that is only a buffer for [`Self::take_packed`].
     pub(super) fn gather(&mut self, key: &[u8], value: V) {
         debug_assert_eq!(self.shared, 0);
         self.bytes.extend_from_slice(key);
@@ -160,7 +160,7 @@ impl<V> Leaf<V> {
         self.values.push(value);
     }
 
-    /// Moves what was gathered into a leaf without spare room. This one keeps its room.
+    /// Moves the buffered entries into a compressed leaf without spare capacity. This leaf keeps its capacity.
     pub(super) fn take_packed(&mut self) -> Self {
         let mut values = Vec::with_capacity(self.len());
         values.append(&mut self.values);
@@ -170,7 +170,7 @@ impl<V> Leaf<V> {
         packed
     }
 
-    /// Keys share less than they did.
+    /// Shortens the common prefix to `shared` bytes.
     fn share_only(&mut self, shared: usize) {
         let more = self.shared - shared;
         let mut bytes = Vec::with_capacity(self.bytes.len() + more * self.len());
@@ -179,7 +179,7 @@ impl<V> Leaf<V> {
             bytes.extend_from_slice(&self.bytes[shared..self.shared]);
             bytes.extend_from_slice(self.rest(at));
         }
-        // Only now: each rest begins where the one before it ended.
+        // Update the offsets last, because the loop above reads the old ones.
         for (end, before) in self.ends.iter_mut().zip(0..) {
             *end += place(more * before);
         }
@@ -195,21 +195,20 @@ impl<V> Leaf<V> {
             *end -= less;
         }
         let value = self.values.remove(at);
-        // One large key may have needed nearly all of the room.
+        // A single large key may have accounted for nearly all of the capacity.
         if self.len() * 2 < self.values.capacity() || self.bytes.len() * 2 < self.bytes.capacity() {
             self.fit();
         }
         value
     }
 
-    /// Gives back room that is not used.
     fn fit(&mut self) {
         self.bytes.shrink_to_fit();
         self.ends.shrink_to_fit();
         self.values.shrink_to_fit();
     }
 
-    /// Takes the entries from a place on into a leaf of their own.
+    /// Moves the entries from index `at` onwards into a new leaf.
     pub(super) fn split_off(&mut self, at: usize) -> Self {
         let values = self.values.split_off(at);
         let right = self.part(at..self.ends.len(), values);
@@ -219,7 +218,7 @@ impl<V> Leaf<V> {
         right
     }
 
-    /// A leaf of some of the keys.
+    /// Builds a leaf from the keys at `places`.
     fn part(&self, places: Range<usize>, values: Vec<V>) -> Self {
         let (first, last) = (self.rest(places.start), self.rest(places.end - 1));
         let more = common(first, last);
@@ -236,7 +235,7 @@ impl<V> Leaf<V> {
         Self { bytes, shared, ends, values }
     }
 
-    /// Gives away all entries, in order.
+    /// Consumes the leaf and passes its entries to `take`, in order.
     pub(super) fn give_away(self, mut take: impl FnMut(&[u8], V)) {
         let Self { bytes, shared, ends, values } = self;
         let mut key = Vec::new();
@@ -250,7 +249,7 @@ impl<V> Leaf<V> {
         }
     }
 
-    /// Shows some entries to `visit`, in order, until it breaks off.
+    /// Calls `visit` on the entries at `places`, in order, until it breaks.
     pub(super) fn each(
         &self,
         places: Range<usize>,
@@ -262,7 +261,7 @@ impl<V> Leaf<V> {
         ControlFlow::Continue(())
     }
 
-    /// [`Self::each`], and values may change.
+    /// Like [`Self::each`], with mutable values.
     pub(super) fn each_mut(
         &mut self,
         places: Range<usize>,
@@ -277,12 +276,12 @@ impl<V> Leaf<V> {
     }
 }
 
-/// How many bytes two keys begin with alike.
+/// The length of the common prefix of two keys.
 pub(in super::super) fn common(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
-/// Makes room, a little more than is needed now: a leaf holds few entries, and unused room in each would be unused room for all.
+/// Reserves only slightly more than needed. Leaves are small and numerous, so spare capacity in each would add up.
 fn make_room<T>(vec: &mut Vec<T>, needed: usize, at_once: usize) {
     if vec.capacity() - vec.len() < needed {
         vec.reserve_exact(needed.max(at_once));

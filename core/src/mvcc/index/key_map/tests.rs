@@ -1,4 +1,4 @@
-//! The map against an ordinary one, through splits, joins and whole runs of keys.
+//! Compares the key map with a `BTreeMap` across splits, merges and runs of consecutive keys.
 
 use alloc::{format, vec};
 use std::collections::BTreeMap;
@@ -10,16 +10,16 @@ use super::*;
 #[derive(Clone, Debug)]
 enum Act {
     Insert(Vec<u8>),
-    /// So many keys that follow each other.
+    /// Inserts a run of consecutive keys.
     Run(u16, u16),
     Remove(u16),
-    /// So many entries from a place on, as a compaction finds them dead.
+    /// Removes consecutive entries starting at a position, as a compaction would.
     RemoveRun(u16, u16),
     Change(u16),
     WorkIn(Vec<Vec<u8>>),
 }
 
-/// Keys in families: few letters, long beginnings in common, now and then a large one.
+/// Keys with a small alphabet, long common prefixes and the occasional large key.
 fn key() -> impl Strategy<Value = Vec<u8>> {
     let family = prop_oneof![Just(""), Just("a"), Just("/registry/pods/"), Just("/registry/pods/default/"), Just("z")];
     let rest = prop_oneof![
@@ -101,14 +101,14 @@ fn play(act: Act, map: &mut KeyMap<u64>, twin: &mut BTreeMap<Vec<u8>, u64>, numb
     }
 }
 
-/// What the map promises of its leaves.
+/// Checks the leaf invariants.
 fn check_leaves(map: &KeyMap<u64>) {
     let mut before: Option<Vec<u8>> = None;
     for (bound, leaf) in &map.leaves {
         let (first, last) = (leaf.key(0).to_vec(), leaf.key(leaf.len() - 1).to_vec());
         assert!(**bound <= *first && before.is_none_or(|before| *before < **bound), "bounds part the leaves");
         assert!(leaf.len() <= LEN_MAX, "a leaf is small");
-        // Before it is cut, one insertion may have undone what its keys shared.
+        // Before the split, one insertion may have removed the keys' common prefix.
         assert!(leaf.len() == 1 || leaf.bytes() <= LEN_MAX * BYTES_MAX, "{} bytes in a leaf", leaf.bytes());
         before = Some(last);
     }
@@ -167,7 +167,7 @@ proptest! {
             let within: Vec<_> = all.iter().filter(|(key, _)| is_within(key, bounds)).cloned().collect();
             prop_assert_eq!(walked(&map, bounds), within);
         }
-        // However it was cut into leaves.
+        // Equality does not depend on the division into leaves.
         let mut again = KeyMap::default();
         let done: Result<(), ()> = again.work_in(all.iter().map(|(key, value)| (key.as_slice(), *value)), |_, value| Ok(Some(value)));
         done.unwrap();

@@ -111,7 +111,7 @@ impl Campaign {
         let clients: Vec<_> = clients.map(tokio::spawn).collect();
         tokio::time::sleep(Duration::from_millis(self.rng.draw(0, 500))).await;
         let victims = self.victims(victim).await;
-        // Half of the time another program keeps taking whatever becomes free; otherwise a little may be left.
+        // Half of the time, another program keeps taking any freed space. Otherwise a little space may be left.
         let refills = self.rng.draw(0, 1) == 0;
         for number in &victims {
             self.nodes[*number].disk.fill();
@@ -146,7 +146,7 @@ async fn run(members: usize, victims: &[Victim]) {
     };
     start_cluster(&mut nodes).await;
     let mut campaign = Campaign { nodes, ledger: Arc::default(), rng: Entropy::seeded(seed), seen: BTreeMap::new() };
-    // Each of the two tests takes half.
+    // Each of the two tests runs half of the fills.
     let rounds = fills.map_or(3, |fills| fills.div_ceil(2));
     for (round, victim) in (1..=rounds).zip(victims.iter().cycle()) {
         eprintln!("seed {seed}, fill {round} of {rounds}: {victim:?}");

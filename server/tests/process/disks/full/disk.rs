@@ -33,10 +33,10 @@ impl LoopDisk {
         is_mounted.then(|| Self { path })
     }
 
-    /// Takes every free block, as another program would.
+    /// Allocates every free block, as another program might.
     pub(super) fn fill(&self) {
         let file = File::options().create(true).append(true).open(self.path.join("filler"));
-        // XFS creates no file when it is full.
+        // XFS cannot create a file when it is full.
         let Ok(file) = file else { return };
         let mut step = 64 << 20;
         while BLOCK_BYTES <= step {
@@ -47,7 +47,7 @@ impl LoopDisk {
         }
     }
 
-    /// Returns this much of what [`Self::fill`] took.
+    /// Frees `bytes` of the space that [`Self::fill`] allocated.
     pub(super) fn free(&self, bytes: u64) {
         if let Ok(file) = File::options().write(true).open(self.path.join("filler")) {
             file.set_len(file.metadata().unwrap().len().saturating_sub(bytes)).unwrap();

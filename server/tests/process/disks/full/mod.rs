@@ -24,7 +24,7 @@ const LEFT_OUT: &str = "left out: cannot mount a loop device (needs root and mkf
 const TIMEOUT: Duration = Duration::from_secs(120);
 const MEBIBYTE: u64 = 1 << 20;
 
-/// A member with its data directory and a log file on a disk of its own.
+/// A member whose data directory and server log are on a dedicated disk.
 struct Node {
     // Dropped before the disk.
     process: Option<Member>,
@@ -217,7 +217,7 @@ async fn a_follower_that_replicates_onto_its_reserve_recovers_by_compaction_and_
         other.eventually("put", async |node| node.kv().put(put(format!("k/{number}"), MEBIBYTE)).await).await;
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    // Space for the writes that are committed already, and no more.
+    // Free only enough space for the writes that are already committed.
     while follower.gauge_is_set("etcd_disk_reserve_exhausted") {
         follower.disk.free(MEBIBYTE);
         tokio::time::sleep(Duration::from_millis(600)).await;
@@ -229,7 +229,7 @@ async fn a_follower_that_replicates_onto_its_reserve_recovers_by_compaction_and_
     let defragmented = MaintenanceClient::new(follower.channel.clone()).defragment(pb::DefragmentRequest {}).await;
     assert!(defragmented.is_ok(), "{defragmented:?}\n{}", follower.last_log());
     assert!(follower.status().await.db_size < MEBIBYTE.cast_signed());
-    // The old file's space is enough for the next delete, wherever the rest of it goes.
+    // The space freed with the old file is enough for the next delete, whatever takes the rest of it.
     follower
         .eventually("delete", async |node| {
             node.kv().delete_range(pb::DeleteRangeRequest { key: "probe".into(), ..Default::default() }).await

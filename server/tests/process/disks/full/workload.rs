@@ -19,7 +19,7 @@ use tonic::{Code, Status};
 const BLOBS: u64 = 8;
 const BLOB_BYTES_MAX: u64 = 1 << 20;
 
-/// What clients were told.
+/// The results that clients have observed.
 #[derive(Default)]
 pub(super) struct Ledger {
     /// Keys that must exist, with the lowest possible modification revision.
